@@ -6,8 +6,11 @@ tasks can share its connections. All times are `clock.monotonic` seconds.
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable
 from dataclasses import dataclass
+from functools import partial
+from typing import Protocol
 
 from outbox import clock
 
@@ -49,15 +52,16 @@ class Pace:
     def is_resting(self) -> bool:
         return self._rest.is_due()
 
-    def timer(self, factor: float) -> Timer:
-        """Return a timer whose intervals are `factor` times as long while the loop rests."""
-        self._timers.append(timer := _PacedTimer(self, factor))
+    def timer(self) -> PacedTimer:
+        timer = PacedTimer(self)
+        self._timers.append(timer)
         return timer
 
-    def delay(self, seconds: float, factor: float = 1.0) -> float:
-        """Return the time until a `timer` that is now reset to `seconds` becomes due."""
-        lengthened = min(seconds * factor, _LONGEST_REST_SECONDS) if self.is_resting else 0.0
-        return max(seconds, lengthened)
+    def delay(self, seconds: float, resting_seconds: float = 0.0) -> float:
+        """Return the interval that applies now. A rest never shortens it."""
+        if not self.is_resting:
+            return seconds
+        return max(seconds, min(resting_seconds, _LONGEST_REST_SECONDS))
 
     def wake(self) -> None:
         """Record work or an error. If that ends a rest, every timer becomes due."""
@@ -82,50 +86,94 @@ class AlignedPace(Pace):
         super().__init__()
         self._origin = clock.monotonic()  # not 0, or all processes of a host would wake at the same instant
 
-    def delay(self, seconds: float, factor: float = 1.0) -> float:
+    def delay(self, seconds: float, resting_seconds: float = 0.0) -> float:
         """Return between half of the interval and all of it. The lower bound leaves time for work after a slow task."""
-        interval = super().delay(seconds, factor)
+        interval = super().delay(seconds, resting_seconds)
         if not interval:
             return 0.0
         until_multiple = interval - (clock.monotonic() - self._origin) % interval
         return max(until_multiple, interval / 2)
 
 
-class _PacedTimer(Timer):
-    def __init__(self, pace: Pace, factor: float) -> None:
-        super().__init__()
-        self._pace, self._factor = pace, factor
+class PacedTimer(Timer):
+    """A timer that can have a longer interval while its loop rests. The end of a rest makes it due."""
 
-    def reset(self, seconds: float) -> None:
-        """Become due after the delay that the pace chooses for this interval."""
-        super().reset(self._pace.delay(seconds, self._factor))
+    def __init__(self, pace: Pace) -> None:
+        super().__init__()
+        self._pace = pace
+
+    def reset(self, seconds: float, resting_seconds: float = 0.0) -> None:
+        """Become due after the delay that the pace chooses for these intervals."""
+        super().reset(self._pace.delay(seconds, resting_seconds))
+
+
+class Periodic(Protocol):
+    """Work that a loop does at intervals."""
+
+    @property
+    def due_at(self) -> float:
+        """The time by which the loop should call `run_due` again."""
+
+    def run_due(self) -> None:
+        """Do the work that is due, if any. It is called in each iteration, so it must otherwise return at once."""
+
+
+@dataclass(frozen=True, slots=True)
+class _Repeated:
+    """A function as `Periodic` work."""
+
+    task: Task
+    timer: Timer
+    reset: Callable[[], None]  # to the regular interval
+
+    @property
+    def due_at(self) -> float:
+        return self.timer.due_at
+
+    def run_due(self) -> None:
+        if not self.timer.is_due():
+            return
+        delay = self.task()
+        if delay is None:
+            self.reset()
+        else:
+            self.timer.reset(delay)
 
 
 class Scheduler:
-    """Runs periodic tasks in the order in which they were added."""
+    """Runs periodic work in the order in which it was added."""
 
     def __init__(self) -> None:
-        self._tasks: list[tuple[Timer, float, Task]] = []
+        self._work: list[Periodic] = []
+
+    def add(self, *work: Periodic) -> None:
+        """Add components that keep their own timers."""
+        self._work += work
 
     def every(self, seconds: float, task: Task, timer: Timer | None = None) -> Timer:
-        """Add a task and return its timer, with which other code can run it early."""
+        """Add a function and return its timer, with which other code can run it early."""
         timer = timer or Timer()
-        self._tasks.append((timer, seconds, task))
+        self.add(_Repeated(task, timer, partial(timer.reset, seconds)))
+        return timer
+
+    def paced(self, pace: Pace, seconds: float, task: Task, *, resting_seconds: float) -> Timer:
+        """Like `every`, with a longer interval while the loop rests."""
+        timer = pace.timer()
+        self.add(_Repeated(task, timer, partial(timer.reset, seconds, resting_seconds)))
         return timer
 
     @property
     def due_at(self) -> float:
-        """The time at which the next task is due."""
-        return min(timer.due_at for timer, _, _ in self._tasks)
+        """The time at which the next work is due."""
+        return min((work.due_at for work in self._work), default=math.inf)
 
     def postpone(self) -> None:
-        """Make each task wait for its full interval."""
-        for timer, seconds, _ in self._tasks:
-            timer.reset(seconds)
+        """Make each function wait for its full interval."""
+        for work in self._work:
+            if isinstance(work, _Repeated):
+                work.reset()
 
     def run_due(self) -> None:
-        """Run each due task once. If a task raises, it and the remaining tasks stay due."""
-        for timer, seconds, task in self._tasks:
-            if timer.is_due():
-                delay = task()
-                timer.reset(seconds if delay is None else delay)
+        """Run the work that is due. If some raises, the rest stays due, and so does the function that raised."""
+        for work in self._work:
+            work.run_due()

@@ -33,8 +33,9 @@ from outbox.transport.redis.outboxes import Recording
 
 _log = Logger("consumer.worker")
 
-#: Interval between surveys of the tables and their states. It doubles while the worker rests.
+#: Interval between surveys of the tables and their states.
 _SURVEY_SECONDS: Final = 10.0
+_RESTING_SURVEY_SECONDS: Final = 20.0
 
 _Key = tuple[str, str]  # topic and outbox
 
@@ -55,7 +56,7 @@ class CopyKeeper:
         self._copies = Copies(context.consumer.name, context.settings.schema_name)
         self._site = Site(self._copies, self._query, context.transport)
         self._tables: list[tuple[KeptCopy, str]] = []  # with their qualified names, once they are checked
-        self._survey_timer = context.pace.timer(2)
+        self._survey_timer = context.pace.timer()
         self._recordings: dict[str, dict[str, Recording]] = {}  # at the last survey
         self._runners: dict[_Key, Runner] = {}
         self._step_at: dict[_Key, float] = {}
@@ -105,7 +106,7 @@ class CopyKeeper:
             states += self._survey_copy(copy, name, description, stored)
         self.summaries = [state.summary() for state in states]
         self._recordings = dict(self._outboxes.recordings)
-        self._survey_timer.reset(_SURVEY_SECONDS)
+        self._survey_timer.reset(_SURVEY_SECONDS, _RESTING_SURVEY_SECONDS)
 
     def _survey_copy(
         self, copy: KeptCopy, name: str, description: str | None, stored: dict[str, State]

@@ -38,7 +38,7 @@ from consumer.worker.fetching.fetcher import Fetcher
 from consumer.worker.key_order.lanes import LaneOwnership
 from consumer.worker.maintenance import INTERVAL_SECONDS, Maintenance
 from consumer.worker.order_guard import OrderGuard
-from consumer.worker.outboxes import POLL_SECONDS, OutboxTracker
+from consumer.worker.outboxes import POLL_SECONDS, RESTING_POLL_SECONDS, OutboxTracker
 from consumer.worker.pausing.limits import FailureLimits
 from consumer.worker.pausing.status_report import StatusReporter
 from consumer.worker.polling import Poller
@@ -198,9 +198,10 @@ class Worker:
         every = self._scheduler.every
         inherited = self._state.maintenance_due  # from the process that this one replaces
         takeover = self._settings.takeover_seconds
-        paced = self._pace.timer  # takes the factor by which a rest lengthens the interval
+        check_seconds = takeover / CHECKS_PER_TAKEOVER
+        paced = partial(self._scheduler.paced, self._pace)
         every(INTERVAL_SECONDS, maintenance.maintain_partitions, Timer(inherited))
-        self._next_discovery = every(POLL_SECONDS, self._outboxes.discover, paced(2.5))
+        self._next_discovery = paced(POLL_SECONDS, self._outboxes.discover, resting_seconds=RESTING_POLL_SECONDS)
         every(0, self._subscription.refresh)  # validates the settings before anything is purged
         # Due at every start, because it registers the topics.
         self._next_registration = every(INTERVAL_SECONDS, maintenance.apply_retention)
@@ -216,11 +217,11 @@ class Worker:
         every(POLL_SECONDS, self._order_guard.check)
         every(0, self.started.set)
         every(takeover / 2, self._rest)
-        self._next_verification = every(takeover / CHECKS_PER_TAKEOVER, self._verify_checkpoints, paced(36))
+        self._next_verification = paced(check_seconds, self._verify_checkpoints, resting_seconds=12 * takeover)
         every(0, partial(self._recover, recovery))
         every(0, expiry.run)
         every(0, self._deliveries.acknowledge_when_due)
-        self._next_screening = every(takeover / CHECKS_PER_TAKEOVER, self._screen_fetched, paced(3))
+        self._next_screening = paced(check_seconds, self._screen_fetched, resting_seconds=takeover)
 
     def run(self) -> None:
         """Consume until `stop` is called, retrying with backoff while PostgreSQL or Redis is unavailable.

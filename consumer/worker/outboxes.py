@@ -32,6 +32,7 @@ _log = Logger("consumer.worker")
 
 #: Interval between reads of the registry, which bounds the delay of an outbox's first event on a topic.
 POLL_SECONDS = 2.0
+RESTING_POLL_SECONDS = 5.0
 #: Interval between reads of the table, which other workers and restores change.
 _LOAD_SECONDS = 60.0
 #: An outbox is absent once its relays have shown no sign for this long. They register every 5 seconds.

@@ -37,7 +37,7 @@ class Poller:
         self._window_seconds = context.settings.dead_letter_window_seconds
         self._check_seconds = context.settings.check_seconds
         self._early = Timer()
-        self._expiry = context.pace.timer(1)  # due at once when another worker has left
+        self._expiry = context.pace.timer()  # due at once when another worker has left
         self._deadline = Timer()
         self._denial_end = Timer()
         self.on_poll: Callable[[Findings], None] = lambda found: None

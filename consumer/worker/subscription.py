@@ -21,7 +21,9 @@ from outbox.transport.shared_reads import find_unclaimable
 _log = Logger("consumer.worker")
 _claims_log = Logger("consumer.claims")
 
+#: Interval between comparisons of the lane counts.
 _LANES_SECONDS = 10.0
+_RESTING_LANES_SECONDS = 60.0
 #: Interval for repeating the warning about an unreadable stream.
 _REMIND_SECONDS = 60.0
 #: Idle time after which a worker name counts as abandoned.
@@ -70,7 +72,7 @@ class Subscription:
         self._withheld: dict[str, TransportError] = {}
         self._unreadable_log = Throttle(_REMIND_SECONDS)
         self._refused: set[str] = set()  # streams in which the server refuses to reclaim deliveries
-        self._lanes_timer = context.pace.timer(6)
+        self._lanes_timer = context.pace.timer()
         self.set_outboxes([])
 
     @property
@@ -194,7 +196,7 @@ class Subscription:
         Raises:
             SettingsError: The counts differ.
         """
-        self._lanes_timer.reset(_LANES_SECONDS)
+        self._lanes_timer.reset(_LANES_SECONDS, _RESTING_LANES_SECONDS)
         for topic in self._consumer.topics:
             ours = self._settings.lanes.get(topic, 1)
             for info in published_lanes(self._transport, topic):

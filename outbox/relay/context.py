@@ -71,7 +71,9 @@ class RelayContext:
         self.stopping = Stop()
         self.heartbeat = Heartbeat()
         self.pace = AlignedPace()
-        self.marker_check = self.pace.timer(60)
+        self.resting_check_seconds = 60 * settings.check_seconds  # a minute by default
+        self.resting_trim_seconds = 12 * settings.trim_seconds  # likewise
+        self.marker_check = self.pace.timer()
         self.namespace = Namespace()
         self.batch_budget_bytes = sys.maxsize
         self.is_lease_lost = False

@@ -39,7 +39,7 @@ class StreamInspector:
         self._delayed = delayed
         self._trimmer = Trimmer(context, streams)
         self._pending: list[str] = []  # streams left to inspect in this pass
-        self.timer = context.pace.timer(12)
+        self.timer = context.pace.timer()
 
     def run(self, counts: Counts) -> None:
         """Record group progress for every stream and republish externally deleted entries.
@@ -62,7 +62,7 @@ class StreamInspector:
             if self._delayed.has_backlog:
                 self.timer.reset(0)
             else:
-                self.timer.reset(self._context.settings.trim_seconds)
+                self.timer.reset(self._context.settings.trim_seconds, self._context.resting_trim_seconds)
             self._streams.load_groups(connection)
 
     def _inspect(self, connection: Connection, name: str, counts: Counts) -> None:

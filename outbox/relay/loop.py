@@ -249,7 +249,7 @@ class Relay:
         self._backpressure.write_pauses(self._context.connect())
         without_requests = frozenset[str]()
         if self._context.marker_check.is_due():
-            self._context.marker_check.reset(self._context.settings.check_seconds)
+            self._context.marker_check.reset(self._context.settings.check_seconds, self._context.resting_check_seconds)
             self._backpressure.load_pauses(self._context.connect())
             readings = read_for_relay(self._context.transport, list(self._streams), self._backfills.streams_to_poll)
             without_requests = readings.without_requests

@@ -26,6 +26,8 @@ from outbox.transport.capabilities import capabilities_of
 _log = Logger("outbox.relay")
 
 _PARTITION_SECONDS = 5.0
+#: Only new events use up partitions.
+_RESTING_PARTITION_SECONDS = 60.0
 _RETENTION_SECONDS = 60.0
 #: Retry interval when the role lacks the privileges for a task.
 _DENIED_RETRY_SECONDS = 600.0
@@ -42,7 +44,7 @@ class OutboxMaintenance:
         self._pending_gaps = PendingGaps(context)
         self._expiry_log = Throttle(_REMIND_SECONDS)
         self._denial_log = Throttle(_DENIED_RETRY_SECONDS)  # the end of a rest makes the timer due early
-        self.partition_timer = context.pace.timer(12)  # only new events use up partitions
+        self.partition_timer = context.pace.timer()
         self.retention_timer = Timer()
 
     @property
@@ -52,7 +54,7 @@ class OutboxMaintenance:
 
     def create_partitions(self, connection: Connection) -> None:
         """Create partitions ahead of the newest event."""
-        self.partition_timer.reset(_PARTITION_SECONDS)
+        self.partition_timer.reset(_PARTITION_SECONDS, _RESTING_PARTITION_SECONDS)
         try:
             created = self._context.store.partitions.create(
                 connection, self._context.settings.partition_rows, self._context.settings.partitions_ahead

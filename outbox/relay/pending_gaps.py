@@ -20,7 +20,7 @@ class PendingGaps:
     def __init__(self, context: RelayContext) -> None:
         self._context = context
         self._reports = capabilities_of(context.transport).reports
-        self.timer = context.pace.timer(12)
+        self.timer = context.pace.timer()
 
     def refresh(self) -> set[str]:
         """Store what the consumers have reported, and return the streams that have a pending gap.
@@ -28,7 +28,7 @@ class PendingGaps:
         Raises:
             TransportError: The reports cannot be read.
         """
-        self.timer.reset(self._context.settings.trim_seconds)
+        self.timer.reset(self._context.settings.trim_seconds, self._context.resting_trim_seconds)
         connection = self._context.connect()
         groups = self._context.store.groups
         namespace = self._context.namespace

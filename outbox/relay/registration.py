@@ -41,7 +41,7 @@ class Registrar:
         self._context = context
         self._streams = streams
         self._store = Store(context.settings.schema_name)  # without the fence, which is stale after a server change
-        self._timer = context.pace.timer(1)
+        self._timer = context.pace.timer()
         self._failure_log = Throttle(_REMIND_SECONDS)
         self._stream_count = 0  # at the last registration
 

@@ -4,7 +4,7 @@ import random
 
 import pytest
 
-from outbox.scheduler import AlignedPace, Scheduler, Timer
+from outbox.scheduler import QUIET_SECONDS, AlignedPace, Pace, Scheduler, Timer
 from tests.support import loop_clock
 
 
@@ -53,7 +53,7 @@ def wake_ups(work_seconds, seed, is_resting=False):
     generator = random.Random(seed)
     pace = AlignedPace()
     settled = loop_clock.now() + 60
-    timers = [(pace.timer(factor), seconds) for factor, seconds in [(10, 1), (60, 1), (5, 1), (12, 5), (3, 5)]]
+    timers = [(pace.timer(), intervals) for intervals in [(1, 10), (1, 60), (1, 5), (5, 60), (5, 15)]]
     for timer, _ in timers:
         timer.due_at = loop_clock.now() + generator.uniform(0, 5)
     times = []
@@ -65,10 +65,10 @@ def wake_ups(work_seconds, seed, is_resting=False):
             times.append(loop_clock.now())
         if not is_resting:
             pace.wake()
-        for timer, seconds in timers:
+        for timer, intervals in timers:
             if timer.is_due():
                 loop_clock.advance(generator.uniform(0, work_seconds))
-                timer.reset(seconds)
+                timer.reset(*intervals)
     return times
 
 
@@ -83,7 +83,7 @@ def test_aligned_timers_share_one_wake_up(start, work_seconds, is_resting, inter
 def test_aligned_timer_waits_between_half_and_all_of_its_interval(start):
     generator = random.Random(1)
     pace = AlignedPace()
-    timer = pace.timer(12)
+    timer = pace.timer()
     for _ in range(1000):
         loop_clock.advance(10 ** generator.uniform(-6, 2))  # very cheap and very slow work
         pace.wake()
@@ -93,6 +93,19 @@ def test_aligned_timer_waits_between_half_and_all_of_its_interval(start):
 
 
 def test_aligned_timer_can_stay_due(start):
-    timer = AlignedPace().timer(12)
+    timer = AlignedPace().timer()
     timer.reset(0)
     assert timer.is_due()
+
+
+@pytest.mark.parametrize(("resting_seconds", "expected"), [(0, 2), (5, 5), (600, 60)])
+def test_rest_lengthens_an_interval_to_at_most_a_minute_until_it_ends(start, resting_seconds, expected):
+    pace, scheduler = Pace(), Scheduler()
+    scheduler.paced(pace, 2, lambda: None, resting_seconds=resting_seconds)
+    scheduler.run_due()
+    assert scheduler.due_at == pytest.approx(loop_clock.now() + 2)
+    loop_clock.advance(QUIET_SECONDS)
+    scheduler.run_due()
+    assert scheduler.due_at == pytest.approx(loop_clock.now() + expected)
+    pace.wake()
+    assert scheduler.due_at <= loop_clock.now()

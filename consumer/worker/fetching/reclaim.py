@@ -46,10 +46,7 @@ class Reclaimer:
         self._sizer = sizer
         self._deliveries = deliveries
         self._available = available
-        rest_factor = 1.0  # by which a resting worker lengthens the interval between scans
-        if not context.consumer.has_queues:
-            rest_factor = self._settings.claim_seconds / 4 / self._settings.check_seconds
-        self._next_scan = context.pace.timer(rest_factor)
+        self._next_scan = context.pace.timer()
         self._next_suspect = Timer()
         self._cursors: dict[str, str | None] = {}  # None once the current scan has completed the stream
         self._scan_seconds = 0.0  # spent in the current scan since it last found a delivery
@@ -129,7 +126,8 @@ class Reclaimer:
     def _plan_next_scan(self) -> None:
         longest = max(self._settings.check_seconds, self._settings.claim_seconds / 4)
         delay = min(max(self._settings.check_seconds, self._scan_seconds * _SCAN_DELAY_FACTOR), longest)
-        self._next_scan.reset(delay)
+        resting_seconds = delay if self._context.consumer.has_queues else longest
+        self._next_scan.reset(delay, resting_seconds)
         self._scan_seconds = 0.0
 
     def _recount(self, deliveries: list[Delivery]) -> list[Delivery]:

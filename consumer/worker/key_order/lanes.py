@@ -69,7 +69,8 @@ class LaneOwnership:
         self._has_released = False  # `release_all` was called, so the lease is never renewed again
         self._lanes: set[str] = set()
         self.streams: set[str] = set()
-        self.timer = context.pace.timer(settings.claim_seconds / 2 / self._poll_seconds)
+        self.timer = context.pace.timer()
+        self._resting_poll_seconds = settings.claim_seconds / 2  # within the term of a lease
 
     def rebalance(self, in_use: Collection[str]) -> None:
         """Renew the lease, take the free lanes assigned to this worker, and stop reading those assigned to others.
@@ -92,7 +93,7 @@ class LaneOwnership:
         finished = [lane for lane in owned - wanted if self._streams_of(lane).isdisjoint(in_use)]
         if finished:
             self._gateway.query(self._leases.release, self._token, finished)
-        self.timer.reset(self._poll_seconds)
+        self.timer.reset(self._poll_seconds, self._resting_poll_seconds)
 
     def keep(self) -> None:
         """From another thread: renew the lease. During an outage it expires, as other workers may still reach Redis."""

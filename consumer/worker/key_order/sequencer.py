@@ -73,7 +73,8 @@ class Sequencer:
             raise SettingsError(f"consumer {self._group}: Order.KEY needs a transport with a pending_entries method")
         self._pending_entries = context.capabilities.pending_entries
         self._behind: set[str] = set()  # streams that may have pending entries that this worker does not own
-        self._next_scan = context.pace.timer(context.settings.claim_seconds / 4 / context.settings.check_seconds)
+        self._next_scan = context.pace.timer()
+        self._resting_scan_seconds = context.settings.claim_seconds / 4
         self.awaits_isolation = False
 
     @property
@@ -148,7 +149,7 @@ class Sequencer:
         streams = self._lanes.streams.intersection(self._available()) - self._locked.full_streams
         owned = self._receipts()
         found = list[Delivery]()
-        self._next_scan.reset(self._context.settings.check_seconds)
+        self._next_scan.reset(self._context.settings.check_seconds, self._resting_scan_seconds)
         listed = self._pending_entries(self._group, {stream: len(owned[stream]) + _PAGE for stream in sorted(streams)})
         for stream, entries in listed.items():
             start = next((n for n, entry in enumerate(entries) if entry.receipt not in owned[stream]), len(entries))
@@ -185,7 +186,7 @@ class Sequencer:
         claim = self._subscription.claim(stream, 0, count, cursor)
         if claim:
             return claim.deliveries
-        self._next_scan.reset(self._context.settings.check_seconds)
+        self._next_scan.reset(self._context.settings.check_seconds, self._resting_scan_seconds)
         return []
 
     def _receipts(self) -> dict[str, set[str]]:

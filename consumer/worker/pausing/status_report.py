@@ -17,8 +17,10 @@ _log = Logger("consumer.worker")
 
 #: Interval between reports. A report also shows that the worker's loop is running.
 _REPORT_SECONDS = 4.0
+_RESTING_REPORT_SECONDS = 20.0
 #: Delay after a failed report.
 _RETRY_SECONDS = 30.0
+_RESTING_RETRY_SECONDS = 60.0
 
 
 class StatusReporter:
@@ -30,7 +32,7 @@ class StatusReporter:
         self._consumer = context.consumer
         self._reports = context.capabilities.reports
         self._gateway = context.gateway
-        self._timer = context.pace.timer(5)
+        self._timer = context.pace.timer()
         self._denial_log = Throttle()
         self._state: tuple[str | None, dict[str, str], bool, str | None] = (None, {}, False, None)
 
@@ -59,7 +61,7 @@ class StatusReporter:
         if consumer.handler_table.has_versions():
             reused_versions = self._gateway.query(summarize_reuse, ledger.schema, consumer.name)
         self._state = state
-        self._timer.reset(_REPORT_SECONDS)
+        self._timer.reset(_REPORT_SECONDS, _RESTING_REPORT_SECONDS)
         try:
             self._reports.write(
                 consumer.name,
@@ -80,7 +82,7 @@ class StatusReporter:
                 paused_topics=paused_topics,
             )
         except TransportError as error:
-            self._timer.reset(_RETRY_SECONDS)
+            self._timer.reset(_RETRY_SECONDS, _RESTING_RETRY_SECONDS)
             if isinstance(error, AccessDenied | WrongKeyType) and self._denial_log.allows():
                 _log.warning(
                     "cannot write the status report of consumer %s, so `outbox status` may miss its failures and "

@@ -11,6 +11,7 @@ from outbox.errors import TransportError
 
 #: Interval for repeating an unchanged report, which Redis may have lost or another worker overwritten.
 _REPEAT_SECONDS = 4.0
+_RESTING_REPEAT_SECONDS = 40.0
 #: The same for a report without gaps. Its loss can only make the outbox keep events for longer.
 _REPEAT_EMPTY_SECONDS = 60.0
 
@@ -21,7 +22,7 @@ class PendingGapReporter:
     def __init__(self, context: WorkerContext) -> None:
         self._name = context.consumer.name
         self._reports = context.capabilities.reports
-        self._timer = context.pace.timer(10)
+        self._timer = context.pace.timer()
         self._reported: list[str] | None = None
 
     def report(self, gaps: Iterable[Gap]) -> None:
@@ -34,6 +35,6 @@ class PendingGapReporter:
         if self._reports is None or (streams == self._reported and not self._timer.is_due()):
             return
         self._reported = streams
-        self._timer.reset(_REPEAT_SECONDS if streams else _REPEAT_EMPTY_SECONDS)
+        self._timer.reset(_REPEAT_SECONDS if streams else _REPEAT_EMPTY_SECONDS, _RESTING_REPEAT_SECONDS)
         with suppress(TransportError):  # `StatusReporter` writes the same key, and logs a denial
             self._reports.write_pending_gaps(self._name, streams)

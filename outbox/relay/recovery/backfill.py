@@ -61,7 +61,8 @@ class BackfillServer:
         self._epochs = epochs
         self._delayed = delayed
         self._channel = capabilities_of(context.transport).backfills
-        self._full_poll = context.pace.timer(5)
+        self._full_poll = context.pace.timer()
+        self._resting_poll_seconds = 5 * context.settings.check_seconds
         self._active_poll = Timer()
         self._failure_log = Throttle(_REMIND_SECONDS)
         self._served_at: dict[tuple[str, str], float] = {}  # recent requests, by field and stream
@@ -106,7 +107,7 @@ class BackfillServer:
         since = clock.monotonic() - _ACTIVE_SECONDS
         if self._full_poll.is_due():
             streams = self.streams_to_poll
-            self._full_poll.reset(self._context.settings.check_seconds)
+            self._full_poll.reset(self._context.settings.check_seconds, self._resting_poll_seconds)
             self._served_at = {key: at for key, at in self._served_at.items() if at > since}
             return streams
         if self._active_poll.is_due():

@@ -35,9 +35,9 @@ from outbox.transport.redis.lease import Lease, Leases
 
 _log = Logger("outbox.relay")
 
-#: Interval between renewals, and its factor while the relay rests. The product must be below the lease's expiry.
+#: Intervals between renewals. They must be below the lease's expiry.
 RENEW_SECONDS = 1.0
-_RESTING_FACTOR = 10
+_RESTING_RENEW_SECONDS = 10.0
 #: Retry interval when the role or the Redis user lacks the privileges for the lease.
 _DENIED_RETRY_SECONDS = 60.0
 #: Interval between repeated log records about one refusal.
@@ -60,7 +60,7 @@ class PublisherLease:
         self._store = Store(context.settings.schema_name)  # without the fence, which is stale after a server change
         self._leases = capabilities_of(context.transport).leases
         self._target = _target(context.settings)
-        self._timer = context.pace.timer(_RESTING_FACTOR)
+        self._timer = context.pace.timer()
         self._held = ""  # the instance for which this relay last renewed
         self._watch: _Watch | None = None
         self._refusal_log = Throttle(_REMIND_SECONDS)
@@ -95,7 +95,7 @@ class PublisherLease:
                 raise
             self._denied(error, "apply the output of `outbox acl` again")
         else:
-            self._timer.reset(RENEW_SECONDS)
+            self._timer.reset(RENEW_SECONDS, _RESTING_RENEW_SECONDS)
 
     def _hold(self, connection: Connection, leases: Leases) -> None:
         watch = self._watch

@@ -22,8 +22,9 @@ from outbox.transport.redis.outboxes import OutboxRegistry, Recording
 
 _log = Logger("outbox.relay")
 
-#: Interval between reads of the catalog. It triples while the relay rests.
+#: Interval between reads of the catalog.
 _READ_SECONDS: Final = 5.0
+_RESTING_READ_SECONDS: Final = 15.0
 #: Interval for storing unchanged descriptions again, in case one node of a cluster has lost them.
 _REPEAT_SECONDS: Final = 60.0
 _REMIND_SECONDS: Final = 3600.0
@@ -39,7 +40,7 @@ class Describer:
         self._server = server
         self._snapshots = Snapshots(context.store.schema)
         self._maintainer = Maintainer(context)
-        self._timer = context.pace.timer(3)
+        self._timer = context.pace.timer()
         self._repetition = Timer()
         self._described: dict[str, Recording] = {}
         self._refused: set[str] = set()  # tried at each read, so that `outbox new-epoch` takes effect soon
@@ -62,7 +63,7 @@ class Describer:
         """Store the descriptions that have changed, and maintain the tables. A failure does not hold up publishing."""
         if not self._timer.is_due():
             return
-        self._timer.reset(_READ_SECONDS)
+        self._timer.reset(_READ_SECONDS, _RESTING_READ_SECONDS)
         capabilities = capabilities_of(self._context.transport)
         try:
             connection = self._context.connect()

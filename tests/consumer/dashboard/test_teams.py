@@ -100,6 +100,7 @@ def assert_databases_are_private(*all_teams):
 
 def test_each_team_explains_an_incident_from_its_own_dashboard(browser, postgres_url, own_valkey, monkeypatch):
     monkeypatch.setattr("consumer.worker.pausing.status_report._REPORT_SECONDS", 0.5)
+    monkeypatch.setattr("consumer.worker.pausing.status_report._RESTING_REPORT_SECONDS", 2.5)
     redis_url = own_valkey().url
     with ExitStack() as stack:
         shared_redis = stack.enter_context(redis.Redis.from_url(redis_url))

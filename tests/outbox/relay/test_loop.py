@@ -220,6 +220,7 @@ def test_relay_publishes_without_partition_privileges(
     harness: RelayHarness, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("outbox.relay.maintenance._PARTITION_SECONDS", 0)
+    monkeypatch.setattr("outbox.relay.maintenance._RESTING_PARTITION_SECONDS", 0)
     role = f"relay_{secrets.token_hex(4)}"
     harness.db.execute(f"CREATE ROLE {role} LOGIN PASSWORD '{role}'")
     try:

@@ -4,7 +4,7 @@ from types import SimpleNamespace
 from unittest.mock import Mock
 
 from consumer.worker.fetching.reclaim import Reclaimer
-from outbox.scheduler import Timer
+from outbox.scheduler import Pace
 from tests.support import loop_clock
 
 #: The cursor that follows each page of a stream's pending list.
@@ -20,7 +20,7 @@ def test_skipped_topic_continues_from_its_cursor_before_the_next_scan():
         return SimpleNamespace(deliveries=[], cursor=PAGES[stream, cursor])
 
     context = Mock(settings=SimpleNamespace(claim_seconds=30, check_seconds=1))
-    context.pace.timer.return_value = Timer()
+    context.pace.timer.return_value = Pace().timer()
     deliveries = Mock(has=lambda _state: False)
     subscription = Mock(claim=claim, unclaimable=lambda *_: set())
     reclaimer = Reclaimer(context, subscription, Mock(), deliveries, lambda: ["imports", "payments"])

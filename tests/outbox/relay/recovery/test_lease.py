@@ -26,6 +26,7 @@ from tests.support.waiting import eventually
 @pytest.fixture(autouse=True)
 def _renew_in_every_iteration(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("outbox.relay.recovery.lease.RENEW_SECONDS", 0)
+    monkeypatch.setattr("outbox.relay.recovery.lease._RESTING_RENEW_SECONDS", 0)
     monkeypatch.setattr(succession, "EXPIRY_SECONDS", 300)
 
 
