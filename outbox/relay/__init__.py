@@ -10,7 +10,7 @@ batch number stands by and retries later.
 * `registration`: the outbox's name, and its entries in the registry.
 * `snapshots`: describing recorded tables, and serving their rows to kept copies.
 * `backpressure`, `memory_limits`: pausing and resuming streams.
-* `inspection`, `trimming`: recording group progress and trimming streams.
+* `inspection`, `trimming`: checking markers, recording group progress and trimming streams.
 * `delayed_jobs`: keeping long-delayed jobs outside the outbox.
 * `maintenance`, `retention`: creating partitions and removing expired events.
 * `pending_gaps`: tracking the gaps for which retention waits.

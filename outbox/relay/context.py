@@ -51,6 +51,7 @@ class RelayContext:
     """A relay's settings, connections and signals.
 
     Attributes:
+        counts: The result of the current iteration so far.
         marker_check: When stream markers are next checked. Any component that finds a stream behind triggers it.
         namespace: The outbox's name, as `Registrar` last loaded it.
         batch_budget_bytes: The Redis memory that one batch may take, as `MemoryLimits` last set it.
@@ -73,6 +74,7 @@ class RelayContext:
         self.pace = AlignedPace()
         self.resting_check_seconds = 60 * settings.check_seconds  # a minute by default
         self.resting_trim_seconds = 12 * settings.trim_seconds  # likewise
+        self.counts = Counts()
         self.marker_check = self.pace.timer()
         self.namespace = Namespace()
         self.batch_budget_bytes = sys.maxsize

@@ -23,12 +23,10 @@ from outbox.relay.delayed_jobs import DelayedJobs
 from outbox.relay.epochs import EpochTracker
 from outbox.relay.failures import StreamFailures
 from outbox.relay.inspection import StreamInspector
-from outbox.relay.maintenance import OutboxMaintenance
+from outbox.relay.maintenance import OutboxMaintenance, PartitionCreator
 from outbox.relay.publisher import Publisher
 from outbox.relay.recovery.backfill import BackfillServer
-from outbox.relay.recovery.catch_up import CatchUp
 from outbox.relay.recovery.lease import PublisherLease
-from outbox.relay.recovery.predecessors import PREDECESSORS, classify_owners, database_recreated
 from outbox.relay.registration import Registrar
 from outbox.relay.sealer import EncodedBatch, Sealer
 from outbox.relay.sleep import Activity, Pause, Sleeper
@@ -37,13 +35,13 @@ from outbox.relay.snapshots.describer import Describer
 from outbox.relay.snapshots.server import SnapshotServer
 from outbox.relay.streams import Streams
 from outbox.retry import is_database_unavailable, retry_until_done
+from outbox.scheduler import Scheduler
 from outbox.settings import RelaySettings
 from outbox.store import moves
 from outbox.telemetry import Observer, ReplicaWaitTimedOut, RoundFailed, StandBy
 from outbox.telemetry.health import outage_reason
 from outbox.transport import Transport
 from outbox.transport.capabilities import warn_if_undeclared
-from outbox.transport.shared_reads import read_for_relay
 
 _log = Logger("outbox.relay")
 
@@ -79,26 +77,32 @@ class Relay:
         self._failures = failures
         self._epochs = epochs
         self._backpressure = backpressure
-        self._lease = PublisherLease(context)
         self._registrar = Registrar(context, streams)
         self._sleeper = Sleeper(context)
         self._sealer = Sealer(context, epochs, self._sleeper)
         self._publisher = Publisher(context, streams, epochs, backpressure, failures)
-        self._catch_up = CatchUp(context, streams, epochs, backpressure, failures)
         delayed = DelayedJobs(context, streams, epochs, self._sealer)
+        self._snapshots = SnapshotServer(context, epochs, TopicClaims(context, streams, epochs, failures))
+        self._describer = Describer(context, streams, epochs, self._snapshots)
+        self._backfills = BackfillServer(context, streams, epochs, delayed, self._snapshots)
         self._inspector = StreamInspector(
             context=context,
             streams=streams,
             epochs=epochs,
             backpressure=backpressure,
             failures=failures,
-            catch_up=self._catch_up,
             delayed=delayed,
+            backfills=self._backfills,
         )
-        self._snapshots = SnapshotServer(context, epochs, TopicClaims(context, streams, epochs, failures))
-        self._describer = Describer(context, streams, epochs, self._snapshots)
-        self._backfills = BackfillServer(context, streams, epochs, delayed, self._snapshots)
+        self._lease = PublisherLease(context, on_lost=self._describer.repeat)
+        self._partitions = PartitionCreator(context)
         self._maintenance = OutboxMaintenance(context, streams, self._sealer)
+        # The lease precedes every other write. The inspection precedes sealing, because the jobs that this session
+        # releases send no notification.
+        self._before_publishing = Scheduler()
+        self._before_publishing.add(self._lease, self._partitions, self._inspector)
+        self._after_publishing = Scheduler()
+        self._after_publishing.add(self._describer, self._registrar, self._backfills, self._maintenance)
         self._sleep_error: Exception | None = None
         self._seal_thread = ThreadPoolExecutor(1, thread_name_prefix="outbox-seal")
         self._loaded = False
@@ -133,7 +137,7 @@ class Relay:
                     clock.monotonic(),
                     has_lock=self._sleeper.has_lock,
                     seal_seconds=self._sealer.seal_seconds,
-                    due_at=min(self._due_times()),
+                    due_at=self._due_at,
                 )
                 self._sleep(pause)
             self._release_or_disconnect()
@@ -141,17 +145,9 @@ class Relay:
         finally:
             self.close()
 
-    def _due_times(self) -> list[float]:
-        """Return the time at which each periodic task of `_iterate` is next due."""
-        return [
-            self._lease.due_at,
-            self._context.marker_check.due_at,
-            self._inspector.timer.due_at,
-            self._registrar.due_at,
-            self._describer.due_at,
-            self._backfills.due_at,
-            self._maintenance.due_at,
-        ]
+    @property
+    def _due_at(self) -> float:
+        return min(self._before_publishing.due_at, self._after_publishing.due_at)
 
     def _sleep(self, pause: Pause) -> None:
         """Sleep until the next poll or commit. An error fails the next iteration, so that the relay reloads."""
@@ -216,13 +212,14 @@ class Relay:
             SchemaError, SettingsError: See `run`.
         """
         counts = Counts()
+        self._context.counts = counts
         sleep_error = self._sleep_error
         self._sleep_error = None
         try:
             if sleep_error is not None:
                 raise sleep_error
             with self._context.restores.translating_errors(self._context.connect()), moves.fenced():
-                self._iterate(counts)
+                self._iterate()
         except AlreadySealed:
             # Another relay is active, or the database has changed: reload in the next iteration.
             self._context.observe(StandBy(self._sealer.seq + 1))
@@ -242,76 +239,42 @@ class Relay:
         counts.behind = sum(not stream.current for stream in self._streams.values())
         return counts
 
-    def _iterate(self, counts: Counts) -> None:
-        self._load()
-        if self._context.is_lease_lost:
-            self._describer.repeat()
+    def _iterate(self) -> None:
+        if not self._loaded:
+            self._load()
+        self._before_publishing.run_due()
+        self._drain()
         self._backpressure.write_pauses(self._context.connect())
-        without_requests = frozenset[str]()
-        if self._context.marker_check.is_due():
-            self._context.marker_check.reset(self._context.settings.check_seconds, self._context.resting_check_seconds)
-            self._backpressure.load_pauses(self._context.connect())
-            readings = read_for_relay(self._context.transport, list(self._streams), self._backfills.streams_to_poll)
-            without_requests = readings.without_requests
-            self._backpressure.check_memory(readings.memory)
-            self._catch_up.check_markers(counts, readings.markers)
-            self._backpressure.log_resumed()
-            self._refuse_recreated_database()
-            if any(stream.paused == "length" for stream in self._streams.values()):
-                self._inspector.timer.trigger()  # check immediately whether the stream can resume
-        if self._inspector.timer.is_due():
-            self._inspector.run(counts)
-        self._drain(counts)  # after the inspection, because the jobs that this session releases send no notification
-        self._backpressure.write_pauses(self._context.connect())
-        self._describer.run_due()
-        self._registrar.run_due()
-        if counts.sealed or counts.repaired:  # a request may have arrived meanwhile
-            without_requests = frozenset()
-        self._backfills.run_due(without_requests)
-        self._maintenance.run_due()
-        if self._context.pace.is_resting and self._streams.are_needed():  # data loss would now delay events
-            self._context.marker_check.trigger(self._context.settings.check_seconds)
-            self._inspector.timer.trigger(self._context.settings.trim_seconds)
+        self._after_publishing.run_due()
+        self._inspector.limit_rest()
 
-    def _refuse_recreated_database(self) -> None:
-        """Stop at a predecessor's stream. Unlike a conflict with a running outbox, it affects every earlier topic."""
-        context = self._context
-        foreign = self._failures.foreign
-        if not foreign:
-            return
-        owners = classify_owners(context.store, context.connect(), context.transport, foreign)
-        for stream, owner in owners.items():
-            if owner in PREDECESSORS:
-                raise database_recreated(stream)
-
-    def _drain(self, counts: Counts) -> None:
+    def _drain(self) -> None:
         """Seal and publish until the outbox is drained or a stream check is due."""
         deadline = self._context.slice_deadline()
         sealed = self._sealer.seal(1)
         if sealed:
             self._context.pace.wake()
-        next_check = min(self._context.marker_check.due_at, self._inspector.timer.due_at)
-        until = max(next_check, deadline)
+        until = max(self._inspector.due_at, deadline)
         while sealed:
-            counts.sealed += sum(encoded.batch.events for encoded in sealed)
+            self._context.counts.sealed += sum(encoded.batch.events for encoded in sealed)
             self._context.heartbeat.record_progress()
             # At the end of a window, publish immediately and leave newer events to the next poll.
             last = sealed[-1].batch.done or self._context.stopping.is_set() or clock.monotonic() >= until
             if last:
-                self._publisher.publish(sealed, counts)
+                self._publisher.publish(sealed)
                 following = []
             else:
-                following = self._publish_and_seal_ahead(sealed, counts)
+                following = self._publish_and_seal_ahead(sealed)
             grown = {part.stream for encoded in sealed for part, _ in encoded.parts}
             self._backpressure.check_published(self._context.connect(), grown)
             self._backpressure.write_pauses(self._context.connect())
             sealed = following
 
-    def _publish_and_seal_ahead(self, sealed: list[EncodedBatch], counts: Counts) -> list[EncodedBatch]:
+    def _publish_and_seal_ahead(self, sealed: list[EncodedBatch]) -> list[EncodedBatch]:
         """Publish `sealed` while another thread reads and seals the next batches, and return those."""
         sealing = self._seal_thread.submit(self._sealer.seal, _SEAL_AHEAD)
         try:
-            self._publisher.publish(sealed, counts)
+            self._publisher.publish(sealed)
         finally:
             # The two threads share the connection, so always wait for the sealing thread before continuing.
             wait([sealing])
@@ -320,16 +283,12 @@ class Relay:
     def _load(self) -> None:
         """Load the outbox state at startup, and whenever another relay or a server change may have invalidated it."""
         connection = self._context.connect()
-        if not self._loaded:
-            self._context.pace.wake()
-            self._registrar.load(connection)
-        self._lease.hold(connection, reloading=not self._loaded)
-        if not self._loaded or self._maintenance.partition_timer.is_due():  # these steps have no fence
-            self._context.restores.require_complete(connection)
-        if self._maintenance.partition_timer.is_due():
-            self._maintenance.create_partitions(connection)
-        if self._loaded:
-            return
+        self._context.pace.wake()
+        self._registrar.load(connection)
+        self._lease.hold(connection)
+        self._context.restores.require_complete(connection)  # these steps have no fence
+        if self._partitions.timer.is_due():
+            self._partitions.create(connection)
         self._epochs.load(connection)
         self._registrar.claim(connection)
         self._sealer.load(connection)

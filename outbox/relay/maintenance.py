@@ -34,27 +34,27 @@ _DENIED_RETRY_SECONDS = 600.0
 _REMIND_SECONDS = 3600.0
 
 
-class OutboxMaintenance:
-    """Periodic work on the outbox tables."""
+class PartitionCreator:
+    """Keeps empty partitions ready for new events."""
 
-    def __init__(self, context: RelayContext, streams: Streams, sealer: Sealer) -> None:
+    def __init__(self, context: RelayContext) -> None:
         self._context = context
-        self._streams = streams
-        self._sealer = sealer
-        self._pending_gaps = PendingGaps(context)
-        self._expiry_log = Throttle(_REMIND_SECONDS)
         self._denial_log = Throttle(_DENIED_RETRY_SECONDS)  # the end of a rest makes the timer due early
-        self.partition_timer = context.pace.timer()
-        self.retention_timer = Timer()
+        self.timer = context.pace.timer()
 
     @property
     def due_at(self) -> float:
-        """The time at which the next task is due."""
-        return min(self.partition_timer.due_at, self.retention_timer.due_at, self._pending_gaps.timer.due_at)
+        return self.timer.due_at
 
-    def create_partitions(self, connection: Connection) -> None:
+    def run_due(self) -> None:
+        if self.timer.is_due():
+            connection = self._context.connect()
+            self._context.restores.require_complete(connection)  # creating partitions has no fence
+            self.create(connection)
+
+    def create(self, connection: Connection) -> None:
         """Create partitions ahead of the newest event."""
-        self.partition_timer.reset(_PARTITION_SECONDS, _RESTING_PARTITION_SECONDS)
+        self.timer.reset(_PARTITION_SECONDS, _RESTING_PARTITION_SECONDS)
         try:
             created = self._context.store.partitions.create(
                 connection, self._context.settings.partition_rows, self._context.settings.partitions_ahead
@@ -62,13 +62,29 @@ class OutboxMaintenance:
             if created:
                 _log.info("created %d outbox partitions", created, extra={"action": "partitions_made"})
         except psycopg.errors.InsufficientPrivilege as error:
-            self.partition_timer.reset(_DENIED_RETRY_SECONDS)
+            self.timer.reset(_DENIED_RETRY_SECONDS)
             if self._denial_log.allows():
                 _log.warning(
                     "cannot create outbox partitions, so events go to the default partition; run `outbox doctor`: %s",
                     one_line(error),
                     extra={"action": "partitions_denied"},
                 )
+
+
+class OutboxMaintenance:
+    """Removes the expired events that no consumer still needs."""
+
+    def __init__(self, context: RelayContext, streams: Streams, sealer: Sealer) -> None:
+        self._context = context
+        self._streams = streams
+        self._sealer = sealer
+        self._pending_gaps = PendingGaps(context)
+        self._expiry_log = Throttle(_REMIND_SECONDS)
+        self.retention_timer = Timer()
+
+    @property
+    def due_at(self) -> float:
+        return min(self.retention_timer.due_at, self._pending_gaps.timer.due_at)
 
     def run_due(self) -> None:
         """Record the consumers' pending gaps and apply retention, each if it is due."""

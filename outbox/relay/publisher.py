@@ -11,7 +11,7 @@ from outbox import clock
 from outbox.errors import TransportError, TransportUnavailable
 from outbox.loggers import Logger
 from outbox.relay.backpressure import Backpressure
-from outbox.relay.context import Counts, RelayContext
+from outbox.relay.context import RelayContext
 from outbox.relay.epochs import EpochTracker
 from outbox.relay.failures import StreamFailures
 from outbox.relay.sealer import EncodedBatch
@@ -40,7 +40,7 @@ class Publisher:
         self._failures = failures
         self._has_published = False
 
-    def publish(self, sealed: Sequence[EncodedBatch], counts: Counts) -> None:
+    def publish(self, sealed: Sequence[EncodedBatch]) -> None:
         """Publish newly sealed batches to the streams that are up to date. Other streams catch up later.
 
         The batches are pipelined in one round trip. Each expects its predecessor's marker, so it is rejected if the
@@ -66,7 +66,7 @@ class Publisher:
                 stream.marker = reply
                 self._failures.clear(part.stream)
                 self._backpressure.count(part)
-                counts.published += part.events
+                self._context.counts.published += part.events
                 self._report_published(part, started)
                 continue
             stream.current = False

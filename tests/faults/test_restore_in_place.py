@@ -215,7 +215,7 @@ def test_nothing_is_written_at_any_stage_of_a_restore(site, running):
 def test_processes_that_slept_through_the_drops_wait(site, running, stage):
     """No statement fails, because every table exists again."""
     relay, worker = running
-    relay._maintenance.partition_timer.reset(3600)
+    relay._partitions.timer.reset(3600)
     relay._lease._timer.reset(3600)
     first, start, rest = site.script().partition(stage)
     site.psql(first)
@@ -228,7 +228,7 @@ def test_processes_wait_until_pg_restore_has_disconnected(site, running):
     with psycopg.connect(site.harness.database_url, application_name="pg_restore"):
         finish(site, *running)  # it restores another schema
         site.psql(site.script())
-        running[0]._maintenance.partition_timer.reset(3600)
+        running[0]._partitions.timer.reset(3600)
         running[0]._lease._timer.reset(3600)
         assert running[0].run_once().standing_by
         running[0]._context.disconnect()

@@ -7,7 +7,6 @@ the next page when it has processed this one. That bounds the replay stream and 
 from __future__ import annotations
 
 import math
-from collections.abc import Collection
 
 from outbox import clock
 from outbox.envelope import RUN_AT, wire
@@ -66,6 +65,7 @@ class BackfillServer:
         self._active_poll = Timer()
         self._failure_log = Throttle(_REMIND_SECONDS)
         self._served_at: dict[tuple[str, str], float] = {}  # recent requests, by field and stream
+        self.without_requests = frozenset[str]()  # according to this iteration's marker check
 
     @property
     def due_at(self) -> float:
@@ -83,11 +83,14 @@ class BackfillServer:
             return []
         return sorted({*self._streams, *self._streams.declared, *self._streams.recorded_topics})
 
-    def run_due(self, without_requests: Collection[str] = ()) -> None:
+    def run_due(self) -> None:
         """Serve requests for one time slice, the least recently served first. Skips streams just found without any."""
         if self._channel is None:
             return
-        streams = [stream for stream in self._streams_due() if stream not in without_requests]
+        if self._context.counts.sealed or self._context.counts.repaired:  # a request may have arrived meanwhile
+            self.without_requests = frozenset()
+        streams = [stream for stream in self._streams_due() if stream not in self.without_requests]
+        self.without_requests = frozenset()
         if not streams:
             return
         requests = self._channel.requests(streams)

@@ -15,7 +15,7 @@ from outbox.envelope import wire
 from outbox.errors import TooLarge, TransportError, TransportUnavailable
 from outbox.loggers import Logger
 from outbox.relay.backpressure import Backpressure
-from outbox.relay.context import Counts, RelayContext
+from outbox.relay.context import RelayContext
 from outbox.relay.epochs import EpochTracker
 from outbox.relay.failures import StreamFailures
 from outbox.relay.recovery.losses import LossTracker
@@ -53,7 +53,7 @@ class CatchUp:
         self._lost_events = LostEventFinder(context, streams, failures)
         self._losses = LossTracker(context, streams, epochs)
 
-    def check_markers(self, counts: Counts, known: Mapping[str, Marker | None]) -> None:
+    def check_markers(self, known: Mapping[str, Marker | None]) -> None:
         """Check every stream's marker and catch up the streams that are behind.
 
         Args:
@@ -91,7 +91,7 @@ class CatchUp:
                 self._context.marker_check.trigger()
                 continue
             self._streams[name] = self._streams.pop(name)  # move to the end, for round-robin order
-            self.republish(name, stream, marker, counts)
+            self.republish(name, stream, marker)
         self._losses.record_progress(readable)
 
     def _check_idle_streams(self) -> None:
@@ -107,9 +107,7 @@ class CatchUp:
                 self._lost_events.report(connection, name, marker)
         self._idle_checked_in = self._epochs.current
 
-    def republish(
-        self, name: str, stream: Stream, expected: Marker | None, counts: Counts, after: int | None = None
-    ) -> None:
+    def republish(self, name: str, stream: Stream, expected: Marker | None, after: int | None = None) -> None:
         """Publish a stream's batches from its marker, or from `after`, up to the newest.
 
         On an unexpected marker, continue from that marker: another relay may be catching up too, or Redis may have lost
@@ -152,9 +150,9 @@ class CatchUp:
                 if clock.monotonic() >= until or stream.paused or self._context.stopping.is_set():
                     # Yield to the other streams and continue in the next iteration.
                     self._context.marker_check.trigger()
-                    counts.repaired += repaired
+                    self._context.counts.repaired += repaired
                     return
-        counts.repaired += repaired
+        self._context.counts.repaired += repaired
         if self._mark_current(connection, name, stream, expected) and repaired:
             _log.info(
                 "stream %s caught up to batch %d: published %d delayed or repeated events",
@@ -236,7 +234,7 @@ class CatchUp:
             return max(after, stream.needed)
         return min(after, marker.seq)
 
-    def replace_missing(self, name: str, stream: Stream, missing: int, counts: Counts) -> None:
+    def replace_missing(self, name: str, stream: Stream, missing: int) -> None:
         """Republish unacknowledged events after entries were deleted outside the relay."""
         _log.error(
             "%d entries were removed from stream %s outside the relay (XDEL, XTRIM, MAXLEN or eviction); "
@@ -253,7 +251,7 @@ class CatchUp:
         if stream.needed < marker.seq:
             self._losses.record_removal(name)
             # The first batch resets the missing count.
-            self.republish(name, stream, marker, counts, after=stream.needed)
+            self.republish(name, stream, marker, after=stream.needed)
             self._context.marker_check.trigger()  # records the end of the recovery
         else:
             self._context.transport.publish([Part(name, marker, marker, [])])  # all acknowledged: only reset the count

@@ -12,6 +12,7 @@ from __future__ import annotations
 
 import hashlib
 import math
+from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import dataclass, replace
 
@@ -53,10 +54,11 @@ class _Watch:
 
 
 class PublisherLease:
-    """Acquires and renews the lease for a relay's database."""
+    """Acquires and renews the lease for a relay's database. Calls `on_lost` if Redis has lost it."""
 
-    def __init__(self, context: RelayContext) -> None:
+    def __init__(self, context: RelayContext, on_lost: Callable[[], None]) -> None:
         self._context = context
+        self._on_lost = on_lost
         self._store = Store(context.settings.schema_name)  # without the fence, which is stale after a server change
         self._leases = capabilities_of(context.transport).leases
         self._target = _target(context.settings)
@@ -73,16 +75,17 @@ class PublisherLease:
             return math.inf
         return self._timer.due_at
 
-    def hold(self, connection: Connection, *, reloading: bool) -> None:
-        """Renew or acquire the lease if that is due. Must precede every other write of an iteration.
+    def run_due(self) -> None:
+        if self._timer.is_due():
+            self.hold(self._context.connect())
 
-        Args:
-            reloading: The database may have changed since the last call.
+    def hold(self, connection: Connection) -> None:
+        """Renew or acquire the lease. Also call it whenever the database may have changed, before any other write.
 
         Raises:
             StaleRelay: This database may not publish. See also the subclass `RelayRefused`.
         """
-        if self._leases is None or not (reloading or self._timer.is_due()):
+        if self._leases is None:
             return
         try:
             self._hold(connection, self._leases)
@@ -153,6 +156,7 @@ class PublisherLease:
         if lease is None and record.stamp:  # a stamp is stored only after Redis has the lease
             self._context.is_lease_lost = True
             self._context.marker_check.trigger()
+            self._on_lost()
         return self._acquire(connection, leases, outbox=outbox, here=here, record=record, previous=lease, now=now)
 
     def end_rest(self) -> None:
@@ -160,7 +164,7 @@ class PublisherLease:
         if self._context.pace.is_resting:
             self._context.pace.wake()
             with suppress(psycopg.Error, OutboxError):
-                self.hold(self._context.connect(), reloading=True)
+                self.hold(self._context.connect())
 
     def _record(self, connection: Connection) -> LeaseRecord:
         """Read the record. A refusal no longer applies once the relay is pointed at another Redis."""

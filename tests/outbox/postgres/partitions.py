@@ -9,7 +9,7 @@ def relay(harness: RelayHarness, rounds: int = 2, **options: object) -> None:
     """Run a relay with all periodic tasks due. Published events expire immediately."""
     made = harness.relay(**({"partition_rows": 1000, "trim_seconds": 0.001, "check_seconds": 0.001} | options))
     for _ in range(rounds):
-        made._maintenance.partition_timer.trigger()
+        made._partitions.timer.trigger()
         drain(made)
     made.close()
 

@@ -123,7 +123,7 @@ def test_backlog_retains_only_its_topic(partitioned: TopicBacklogs, cause: str) 
 def test_default_partition_keeps_exactly_the_unacknowledged_batches(
     site: TopicBacklogs, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("outbox.relay.maintenance.OutboxMaintenance.create_partitions", lambda *_: None)
+    monkeypatch.setattr("outbox.relay.maintenance.PartitionCreator.create", lambda *_: None)
     site.router.open("reader", [SLOW])
     site.add(SLOW, TOPIC, each=500)
     site.settle()
@@ -161,7 +161,7 @@ def test_lost_backlog_is_republished_without_an_alarm(
 def test_retained_job_does_not_hide_that_a_topic_has_expired(
     site: TopicBacklogs, monkeypatch: pytest.MonkeyPatch, lanes: int
 ) -> None:
-    monkeypatch.setattr("outbox.relay.maintenance.OutboxMaintenance.create_partitions", lambda *_: None)
+    monkeypatch.setattr("outbox.relay.maintenance.PartitionCreator.create", lambda *_: None)
     options = {"lanes": {TOPIC: lanes}}
     site.add(QUEUE)
     relay, worker = site.start_relay(**options), site.start_worker(handlers(), **options)

@@ -41,7 +41,7 @@ class DelayedQueue(BackfillHarness):
 
     def new_relay(self, **options: Any) -> Relay:
         relay = self.relay(**({"trim_seconds": 0.001, "check_seconds": 0.001} | options))
-        relay._maintenance.partition_timer.reset(3600)  # rows in the default partition expire one by one
+        relay._partitions.timer.reset(3600)  # rows in the default partition expire one by one
         return relay
 
     def settle(self, relay: Relay | None = None) -> None:

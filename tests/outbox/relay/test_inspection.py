@@ -215,7 +215,7 @@ def test_standby_relay_repairs_missing_entries(harness: RelayHarness) -> None:
     relay_alone = harness.relay(batch_rows=2, trim_seconds=3600)
     drain(relay_alone)
     harness.redis.xtrim(harness.key(), maxlen=0, approximate=False)
-    behind._inspector.run(Counts())  # its cached marker is stale
+    behind._inspector._inspect_streams()  # its cached marker is stale
     drain(harness.relay())
     assert set(group.take()) == set(ids)
 

@@ -22,7 +22,7 @@ pytestmark = pytest.mark.long
 @pytest.fixture
 def site(database_url: str, redis_url: str, prefix: str, monkeypatch: pytest.MonkeyPatch) -> Iterator[BackfillHarness]:
     """An outbox with 12 acknowledged events, all in the default partition."""
-    monkeypatch.setattr("outbox.relay.maintenance.OutboxMaintenance.create_partitions", lambda *_: None)
+    monkeypatch.setattr("outbox.relay.maintenance.PartitionCreator.create", lambda *_: None)
     monkeypatch.setattr("consumer.worker.restores.gaps._IDLE_SECONDS", 0.05)
     for name, value in (("DATABASE_URL", database_url), ("REDIS_URL", redis_url), ("OUTBOX_KEY_PREFIX", prefix)):
         monkeypatch.setenv(name, value)

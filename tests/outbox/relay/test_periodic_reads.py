@@ -4,7 +4,6 @@ from unittest import mock
 
 import pytest
 
-from outbox.relay.context import Counts
 from outbox.transport import Router
 from outbox.transport.redis.servers import Server
 from outbox.transport.shared_reads import RelayReadings, find_unclaimable, read_for_relay
@@ -106,8 +105,8 @@ def test_stream_with_an_expired_claim_or_an_error_is_left_to_the_scan(harness, r
 
 def test_marker_that_was_behind_is_read_again(harness, relay):
     """Another relay may have caught the stream up, and stored a consumer's position after the shared read."""
-    with mock.patch.object(relay._catch_up._losses, "check") as check:
-        relay._catch_up.check_markers(Counts(), {TOPIC: None})
+    with mock.patch.object(relay._inspector._catch_up._losses, "check") as check:
+        relay._inspector._catch_up.check_markers({TOPIC: None})
     check.assert_called_once_with(harness.transport().markers([TOPIC]))
 
 
@@ -143,7 +142,7 @@ def test_transport_of_the_application_is_not_bypassed(harness, relay, modified):
 def test_refresh_of_the_groups_is_due_with_an_inspection_of_a_resting_relay(harness, relay):
     """If it were due a moment later, it would wait for a whole further minute."""
     loop_clock.advance(70)
-    relay._inspector.run(Counts())
+    relay._inspector._inspect_streams()
     assert relay._streams[TOPIC].refresh.due_at == relay._inspector.timer.due_at
 
 

@@ -198,18 +198,18 @@ def test_every_periodic_task_can_end_the_sleep(harness: RelayHarness, name: str)
     relay = harness.relay(name=name) if name else harness.relay()
     relay.run_once()
     relay.run_once()
-    assert min(relay._due_times()) == now + 1, "no task stays due"
+    assert relay._due_at == now + 1, "no task stays due"
 
     timers = [*relay._context.pace._timers, relay._maintenance.retention_timer]
     if not name:
         timers.remove(relay._registrar._timer)
     for timer in timers:
         timer.reset(0.5)
-        assert min(relay._due_times()) == now + 0.5
+        assert relay._due_at == now + 0.5
         timer.reset(1)
 
     relay._backfills._served_at["ledger", harness.topic] = now
-    assert min(relay._due_times()) <= now + 0.1, "a backfill is active"
+    assert relay._due_at <= now + 0.1, "a backfill is active"
 
 
 def test_stop_in_a_forked_child_does_not_disturb_the_sleep(harness: RelayHarness) -> None:

@@ -296,7 +296,7 @@ def test_stream_recreated_by_a_consumer_is_republished(harness: RelayHarness) ->
     group.transport.open(GROUP, [TOPIC])
     state = harness.relay(trim_seconds=0.001, check_seconds=60)
     state._load()  # inspect the groups before the markers are checked
-    state._inspector.run(Counts())
+    state._inspector._inspect_streams()
     assert acked(harness) == 0
     relay()
     assert group.take() == ids

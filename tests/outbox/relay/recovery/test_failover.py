@@ -18,7 +18,6 @@ from outbox import Event, record
 from outbox.embedded import PostgresServer, ValkeyServer
 from outbox.errors import StaleRelay
 from outbox.postgres import schema as schemas
-from outbox.relay import Counts
 from outbox.telemetry import EventsLost
 from tests.outbox.relay.recovery.failover import FailoverSetup
 from tests.outbox.relay.recovery.failover import binaries as binaries
@@ -292,11 +291,11 @@ def test_replicated_batches_are_published_after_failover(failover: FailoverSetup
     drain(relay)
     standby = failover.standby()
     ids += old.write(7)
-    relay._load()
+    relay._lease.run_due()
     published, unpublished = relay._sealer._seal_next(), relay._sealer._seal_next()
     assert published is not None
     assert unpublished is not None
-    relay._publisher.publish([published], Counts())
+    relay._publisher.publish([published])
     committed.commit()
     hold_back(failover.primary, standby)
     lost.commit()

@@ -413,7 +413,7 @@ def test_unwritable_record_does_not_hinder_publishing(harness: RelayHarness, cap
     assert harness.ids() == harness.outbox()
     assert operations.status(harness.settings()).redis_error is None
     harness.redis.delete(harness.prefix + REPORTS_KEY)
-    relay._catch_up._losses._backoff.trigger()
+    relay._inspector._catch_up._losses._backoff.trigger()
     run(relay)
     assert (warnings(caplog), loss_of(harness).recovery) == (1, "complete")
 
