@@ -1,6 +1,7 @@
 """Run one consumer: fetch deliveries, have them processed, and acknowledge them.
 
-- `loop`: `Worker`, its main loop and shutdown. `connections` creates the dependencies that `context` shares.
+- `loop`: `Worker`, its main loop and shutdown. `periodic` lists the work that it does at intervals.
+- `parts` builds its components, and `connections` the dependencies that `context` shares.
 - `deliveries`: owns every delivery, and alone acknowledges, releases or renews it. `renewal` runs the tasks that
   must continue during a handler call. `acknowledgement_delay` lets lone events share an acknowledgement.
 - `fetching` adds deliveries, in amounts chosen by `batch_size`, and `running` passes them to the handlers.

@@ -73,7 +73,7 @@ class CopyKeeper:
         Raises:
             SettingsError: See `check_table`.
         """
-        if self._consumer.copies and not self._tables:
+        if not self._tables:
             tables, errors = check_copies(self._consumer.name, self._consumer.copies, self._transaction)
             if errors:
                 raise next(iter(errors.values()))
@@ -83,8 +83,6 @@ class CopyKeeper:
 
     def run_due(self) -> None:
         """Survey the copies if that is due, and take the step that is most overdue."""
-        if not self._tables:
-            return
         if self._survey_timer.is_due() or self._outboxes.recordings != self._recordings:
             self._survey()
         if self.due_at <= clock.monotonic():

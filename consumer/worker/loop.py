@@ -13,7 +13,6 @@ import threading
 from collections import Counter
 from collections.abc import Callable, Sequence
 from contextlib import suppress
-from functools import partial
 
 import sqlalchemy
 
@@ -26,39 +25,16 @@ from consumer.processing.gateway import Gateway
 from consumer.processing.outcomes import Outcome
 from consumer.settings import ConsumerSettings
 from consumer.worker.acknowledgement_delay import AcknowledgementDelay
-from consumer.worker.batch_size import BatchSizer
-from consumer.worker.connections import create_engine, create_processor, create_transport
+from consumer.worker.connections import create_engine, create_transport
 from consumer.worker.context import WorkerContext
-from consumer.worker.copies import CopyKeeper
-from consumer.worker.crashes.expiry import EarlyExpiry
-from consumer.worker.crashes.peers import PeerWatch
-from consumer.worker.crashes.recovery import CrashRecovery
-from consumer.worker.deliveries import FETCHED, FINISHED, RUNNING, UNSTARTED, Deliveries, State
-from consumer.worker.fetching.fetcher import Fetcher
-from consumer.worker.key_order.lanes import LaneOwnership
-from consumer.worker.maintenance import INTERVAL_SECONDS, Maintenance
-from consumer.worker.order_guard import OrderGuard
-from consumer.worker.outboxes import POLL_SECONDS, RESTING_POLL_SECONDS, OutboxTracker
-from consumer.worker.pausing.limits import FailureLimits
-from consumer.worker.pausing.status_report import StatusReporter
-from consumer.worker.polling import Poller
-from consumer.worker.relay_watch import WATCH_SECONDS, RelayWatch, log_unpublished_topics
-from consumer.worker.renewal import Renewal
-from consumer.worker.restores.checkpoints import CHECKS_PER_TAKEOVER, Checkpointer
-from consumer.worker.restores.gaps import GapTracker
-from consumer.worker.restores.lost_events import LostEventTracker
-from consumer.worker.running.concurrent import ConcurrentDispatcher
-from consumer.worker.running.listing import WorkerListing
-from consumer.worker.running.progress import ProgressReporter
-from consumer.worker.running.serial import SerialDispatcher
+from consumer.worker.deliveries import FETCHED, RUNNING, UNSTARTED, State
+from consumer.worker.parts import Parts
+from consumer.worker.periodic import PeriodicWork
 from consumer.worker.shared_state import CrashRecord, WorkerState
-from consumer.worker.start_times import StartTimes
-from consumer.worker.subscription import Subscription
 from consumer.worker.suspects import SuspectLock
 from outbox.errors import DatabaseUnavailable, SettingsError, StaleConsumer, TransportError, TransportUnavailable
 from outbox.loggers import Logger
 from outbox.retry import Stop, is_database_unavailable, retry_until_done
-from outbox.scheduler import Scheduler, Timer
 from outbox.telemetry import Observer, guarded
 from outbox.telemetry.health import outage_reason
 from outbox.transport import Transport
@@ -143,85 +119,25 @@ class Worker:
         )
         self._pace = context.pace
         warn_if_undeclared(self._transport, _log)
-        self._subscription = subscription = Subscription(context)
-        sizer = BatchSizer(
-            settings.batch_size,
-            lambda: len(subscription.streams),
-            after_crash=bool(crash_records),
-            jobs=consumer.has_queues,
-        )
-        self._progress = progress = ProgressReporter(context, sizer, shared=state is not None)
-        self._processor = processor = create_processor(context, progress.calls.record_own, on_overdue)
-        processor.reporter.advise_on_versions()
-        processor.reporter.advise_on_parameters()
-        self._state.begin(self._name)
-        start_times = StartTimes(context, subscription)
-        poller = Poller(context)
-        self._gaps = gaps = GapTracker(context, subscription, poller, start_times.of)
-        self._checkpointer = Checkpointer(context, subscription, self._gap_opened)
-        self._listing = WorkerListing(context, progress.calls, lambda: self._checkpointer.server)
-        self._deliveries = deliveries = Deliveries(context, self._checkpointer, processor.barrier)
-        self._lanes = lanes = LaneOwnership(context, subscription) if consumer.has_key_order else None
-        self._outboxes = outboxes = OutboxTracker(context, subscription, self._streams_changed)
-        self._copies = copies = CopyKeeper(context, outboxes, processor.transaction)
-        self._order_guard = OrderGuard(consumer, outboxes)
-        self._limits = limits = FailureLimits(context, poller, StatusReporter(context, outboxes, copies))
-        self._lost_events = lost = LostEventTracker(context, subscription)
-        self._fetcher = Fetcher(
+        self._parts = parts = Parts(
             context,
-            subscription,
-            sizer,
-            deliveries,
-            limits,
-            gaps,
-            lost,
-            lanes,
-            poller=poller,
-            start_times=start_times,
-            copies=copies,
+            crash_records=crash_records,
             suspects=suspects,
+            is_state_shared=state is not None,
+            on_overdue=on_overdue,
+            gap_opened=lambda: self._periodic.gap_opened(),
+            streams_changed=lambda: self._periodic.streams_changed(),
         )
-        self._renewal = Renewal(context, deliveries, self._checkpointer, lanes, progress.is_stalled)
-        dispatcher = ConcurrentDispatcher if settings.concurrency > 1 else SerialDispatcher
-        self._dispatcher = dispatcher(
-            context, processor, sizer, deliveries, self._fetcher, limits, progress, self._renewal
-        )
-        self._relay_watch = RelayWatch(context.gateway)
-        recovery = CrashRecovery(context, processor, subscription, deliveries, lanes, crash_records)
-        self._peers = PeerWatch(context)
-        expiry = EarlyExpiry(context, self._peers, subscription, deliveries, self._fetcher, lanes)
-        self._schedule(Maintenance(context, subscription, outboxes, gaps, start_times), recovery, expiry)
-
-    def _schedule(self, maintenance: Maintenance, recovery: CrashRecovery, expiry: EarlyExpiry) -> None:
-        """List the tasks that precede each step, in order. `Renewal` lists those that continue during a handler."""
-        self._scheduler = Scheduler()
-        every = self._scheduler.every
-        inherited = self._state.maintenance_due  # from the process that this one replaces
-        takeover = self._settings.takeover_seconds
-        check_seconds = takeover / CHECKS_PER_TAKEOVER
-        paced = partial(self._scheduler.paced, self._pace)
-        every(INTERVAL_SECONDS, maintenance.maintain_partitions, Timer(inherited))
-        self._next_discovery = paced(POLL_SECONDS, self._outboxes.discover, resting_seconds=RESTING_POLL_SECONDS)
-        every(0, self._subscription.refresh)  # validates the settings before anything is purged
-        # Due at every start, because it registers the topics.
-        self._next_registration = every(INTERVAL_SECONDS, maintenance.apply_retention)
-        every(INTERVAL_SECONDS, maintenance.release_unsequenced)  # before a new event can overtake the parked ones
-        every(INTERVAL_SECONDS, maintenance.trim_replay_streams, Timer(inherited))
-        every(10 * INTERVAL_SECONDS, self._subscription.remove_workers, Timer(inherited))  # those idle for an hour
-        every(INTERVAL_SECONDS, self._lost_events.trim, Timer(inherited))
-        every(WATCH_SECONDS, self._relay_watch.check).reset(WATCH_SECONDS)  # a relay may be starting too
-        log_unpublished = partial(log_unpublished_topics, self._consumer, self._subscription, self._transport)
-        every(WATCH_SECONDS, log_unpublished).reset(WATCH_SECONDS)
-        every(0, self._processor.check_database)
-        every(0, self._copies.check_tables)
-        every(POLL_SECONDS, self._order_guard.check)
-        every(0, self.started.set)
-        every(takeover / 2, self._rest)
-        self._next_verification = paced(check_seconds, self._verify_checkpoints, resting_seconds=12 * takeover)
-        every(0, partial(self._recover, recovery))
-        every(0, expiry.run)
-        every(0, self._deliveries.acknowledge_when_due)
-        self._next_screening = paced(check_seconds, self._screen_fetched, resting_seconds=takeover)
+        self._periodic: PeriodicWork = PeriodicWork(context, parts, self.started.set)
+        # An event's path:
+        self._subscription = parts.subscription
+        self._fetcher = parts.fetcher
+        self._dispatcher = parts.dispatcher
+        self._processor = parts.processor
+        self._deliveries = parts.deliveries
+        self._processor.reporter.advise_on_versions()
+        self._processor.reporter.advise_on_parameters()
+        self._state.begin(self._name)
 
     def run(self) -> None:
         """Consume until `stop` is called, retrying with backoff while PostgreSQL or Redis is unavailable.
@@ -235,8 +151,7 @@ class Worker:
         """
         self._refuse_fork()
         self._state.heartbeat.start()
-        self._peers.start()
-        self._listing.start()
+        self._parts.announce()
         self._acknowledgement_delay.activate()
         try:
             while not self._stopping.is_set():
@@ -295,16 +210,13 @@ class Worker:
         """
         self._dispatcher.abort()  # first, so that a cancellation cannot be recorded as a failure
         self._loop.cancel_calls()
-        self._renewal.close()
+        self._parts.renewal.close()
         try:
             with self._closing:
                 if not self._closed:
                     self._release(*State)
         finally:
-            if self._lanes:
-                self._lanes.release_all()
-            self._peers.close(owns_nothing=False)
-            self._listing.close()
+            self._parts.withdraw(owns_deliveries=True)
 
     def close(self) -> None:
         """Release fetched deliveries and close the connections. Does nothing on a worker inherited through a fork."""
@@ -312,25 +224,22 @@ class Worker:
             return
         with self._loop.selected():
             self._dispatcher.close()
-        self._renewal.close()
+        self._parts.renewal.close()
         self._processor.reporter.summarize(immediately=True)
-        owns_nothing = False
+        owns_deliveries = True
         with self._closing:  # wait for a release in another thread
             self._closed = True
             try:
                 if not self._redis_unavailable:  # avoids another timeout during shutdown
                     self._leave_groups()
-                    owns_nothing = True
+                    owns_deliveries = False
             except (TransportError, DatabaseUnavailable) as error:
                 _log.warning(
                     "could not release deliveries; other workers will reclaim them later: %s",
                     error,
                     extra={"action": "not_handed_back"},
                 )
-        if self._lanes and not self._lanes.release_all():
-            owns_nothing = False
-        self._peers.close(owns_nothing=owns_nothing)
-        self._listing.close()
+        self._parts.withdraw(owns_deliveries=owns_deliveries)
         self._lifespan.release()
         self._processor.close()
         self._transport.close()
@@ -342,8 +251,7 @@ class Worker:
         with suppress(DatabaseUnavailable, StaleConsumer):  # without a checkpoint, they are released instead
             self._deliveries.acknowledge()
         self._release(*State)
-        self._checkpointer.mark_stopped()
-        self._copies.release()
+        self._parts.mark_stopped()
         self._subscription.remove_workers([self._name])
 
     def _release(self, *states: State) -> None:
@@ -358,7 +266,7 @@ class Worker:
             self._state.heartbeat.record_failure(outage_reason(error))
         # Query both servers in the next iteration, or an empty Redis read would appear to end a PostgreSQL outage.
         self._subscription.invalidate()
-        self._limits.check_within(0)
+        self._parts.limits.check_within(0)
 
     def run_once(self) -> Counter[Outcome]:
         """Process one fetch and return the counts by outcome.
@@ -390,14 +298,14 @@ class Worker:
         self._reclaim_jobs()
         if self._stopping.is_set():
             return Counter()
-        self._scheduler.run_due()
+        self._periodic.run_due()
         counts = self._dispatcher.step()
         self._record_activity(counts)
         return counts
 
     def _record_activity(self, counts: Counter[Outcome]) -> None:
         if not self._deliveries.has(FETCHED, RUNNING):
-            self._progress.record_activity()
+            self._parts.progress.record_activity()
         if counts or self._deliveries.has(*State) or self._subscription.problem:
             self._pace.wake()
 
@@ -407,47 +315,11 @@ class Worker:
         self._processor.login.suspect(error)
         self._dispatcher.suspend(error)
         self._redis_unavailable = isinstance(error, TransportUnavailable)
-        self._peers.read_soon()
-        self._outboxes.reset()
-        self._next_discovery.trigger()
-        self._next_verification.trigger()
-        self._next_screening.trigger()  # the error may have interrupted the check of the kept deliveries
+        self._periodic.check_servers_again()
         if isinstance(error, StaleConsumer):
             self._release(*State)
         elif isinstance(error, DatabaseUnavailable):
             self._deliveries.retract()
-
-    def _rest(self) -> None:
-        if self._pace.is_resting and not self._checkpointer.stay_active():
-            self._pace.wake()
-
-    def _verify_checkpoints(self) -> None:
-        # With concurrency, a running delivery may have committed on a server that has since been replaced.
-        self._checkpointer.verify(has_unacknowledged=self._deliveries.has(FINISHED, RUNNING))
-        self._outboxes.drop_retired()
-        self._subscription.refresh()
-
-    def _streams_changed(self) -> None:
-        self._pace.wake()
-        self._gaps.poll_soon()
-        self._next_verification.trigger()
-        if self._lanes:
-            self._lanes.timer.trigger()
-
-    def _gap_opened(self) -> None:
-        self._pace.wake()
-        self._gaps.poll_soon()
-        self._next_registration.trigger()  # either server may have lost the start times
-        self._peers.read_soon()
-        self._lost_events.rewind()
-        self._next_screening.trigger()
-
-    def _recover(self, recovery: CrashRecovery) -> float:
-        self._next_screening.trigger()  # recovered deliveries do not pass through a fetch
-        return recovery.recover()
-
-    def _screen_fetched(self) -> None:
-        self._fetcher.screen(self._deliveries.of(FETCHED), all_streams=True)
 
     def _reclaim_jobs(self) -> None:
         """Reclaim abandoned jobs in every queue, even if this worker is paused or its own queues are unusable.

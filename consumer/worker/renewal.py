@@ -7,15 +7,18 @@ from __future__ import annotations
 
 import threading
 from collections.abc import Callable
+from typing import TYPE_CHECKING
 
 from consumer.worker.context import WorkerContext
 from consumer.worker.deliveries import RUNNING, UNSTARTED, Deliveries
-from consumer.worker.key_order.lanes import LaneOwnership
 from consumer.worker.restores.checkpoints import CHECKS_PER_TAKEOVER, Checkpointer
 from outbox import clock
 from outbox.errors import DatabaseUnavailable, StaleConsumer, TransportError
 from outbox.loggers import Logger
 from outbox.scheduler import Scheduler
+
+if TYPE_CHECKING:
+    from consumer.worker.key_order.lanes import LaneOwnership
 
 _log = Logger("consumer.claims")
 

@@ -200,3 +200,25 @@ def test_side_effect_check_detects_sockets_and_environment_reads(tmp_path: Path)
     lines = {int(line.split(":")[1].split()[0]) for line in found}
     assert last == "imported 1"
     assert lines >= {2, 3, 4, 5, 9}
+
+
+_CREATE_WORKER = """
+from consumer import Consumer, Order
+from consumer.settings import ConsumerSettings
+from consumer.worker import Worker
+
+consumer = Consumer("shop", topics=["orders"])
+has_features = sys.argv[1] == "features"
+if has_features:
+    consumer.on("placed", order=Order.KEY)(print)
+    consumer.keep_copy("orders", topic="orders", type="order")
+where = {"database_url": sys.argv[2], "redis_url": sys.argv[3]}
+Worker(consumer, ConsumerSettings(**where, concurrency=2 if has_features else 1))
+"""
+
+
+@pytest.mark.long
+def test_worker_imports_only_the_features_of_its_consumer(postgres_url: str, redis_url: str) -> None:
+    optional = {f"consumer.worker.{name}" for name in ("copies", "key_order.lanes", "running.concurrent")}
+    assert optional <= _loaded_by(_CREATE_WORKER, "features", postgres_url, redis_url)
+    assert optional.isdisjoint(_loaded_by(_CREATE_WORKER, "plain", postgres_url, redis_url))

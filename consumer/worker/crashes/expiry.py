@@ -9,18 +9,21 @@ from __future__ import annotations
 
 from collections.abc import Collection
 from dataclasses import replace
+from typing import TYPE_CHECKING
 
 from consumer.handlers.table import CATCH_ALL
 from consumer.worker.context import WorkerContext
 from consumer.worker.crashes.peers import PeerWatch
 from consumer.worker.deliveries import Deliveries, State, claimed
 from consumer.worker.fetching.fetcher import Fetcher
-from consumer.worker.key_order.lanes import LaneOwnership
 from consumer.worker.subscription import Subscription
 from outbox.errors import GroupLost, StreamUnusable, UndecodableEntry
 from outbox.loggers import Logger
 from outbox.transport import Delivery
 from outbox.transport.presence import Announcement
+
+if TYPE_CHECKING:
+    from consumer.worker.key_order.lanes import LaneOwnership
 
 _log = Logger("consumer.inheritance")
 

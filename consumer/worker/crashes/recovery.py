@@ -11,6 +11,7 @@ import math
 from collections.abc import Sequence
 from dataclasses import replace
 from functools import partial
+from typing import TYPE_CHECKING
 
 from consumer.processing.decoding import decode
 from consumer.processing.failures.policy import ProcessingLimits
@@ -18,13 +19,15 @@ from consumer.processing.outcomes import Outcome
 from consumer.processing.processor import Processor
 from consumer.worker.context import WorkerContext
 from consumer.worker.deliveries import FETCHED, SUSPECT, Deliveries, State
-from consumer.worker.key_order.lanes import LaneOwnership
 from consumer.worker.shared_state import CrashRecord
 from consumer.worker.subscription import Subscription
 from consumer.worker.suspects import SUSPECT_AFTER
 from outbox.errors import GroupLost, StreamUnusable
 from outbox.loggers import Logger
 from outbox.transport import Delivery
+
+if TYPE_CHECKING:
+    from consumer.worker.key_order.lanes import LaneOwnership
 
 _log = Logger("consumer.inheritance")
 

@@ -5,20 +5,18 @@ from __future__ import annotations
 import math
 from collections import Counter
 from collections.abc import Callable, Sequence, Set
+from typing import TYPE_CHECKING
 
 from consumer.processing.outcomes import APPLIED, DEAD, LOCKED, PARKED, RETRY, Item, Outcome
 from consumer.worker.batch_size import BatchSizer
 from consumer.worker.context import WorkerContext
-from consumer.worker.copies import CopyKeeper
 from consumer.worker.deliveries import BLOCKED, FETCHED, RUNNING, SUSPECT, Deliveries, leased
 from consumer.worker.fetching.reader import DeliveryReader
 from consumer.worker.fetching.reclaim import Reclaimer
 from consumer.worker.fetching.retries import RetryPoller
 from consumer.worker.fetching.ticks import Ticker
 from consumer.worker.fetching.turns import Turns
-from consumer.worker.key_order.lanes import LaneOwnership
 from consumer.worker.key_order.locked_keys import LockedKeys
-from consumer.worker.key_order.sequencer import Sequencer
 from consumer.worker.pausing.limits import FailureLimits
 from consumer.worker.polling import Poller
 from consumer.worker.restores.gaps import GapTracker
@@ -27,8 +25,13 @@ from consumer.worker.sources import RETRIES, deliveries_by_source, source_of
 from consumer.worker.start_times import StartTimes
 from consumer.worker.subscription import Subscription
 from outbox import clock
+from outbox.scheduler import Scheduler
 from outbox.transport import Delivery, topic_of
 from outbox.transport.types import READ_BYTES, bytes_of
+
+if TYPE_CHECKING:
+    from consumer.worker.key_order.lanes import LaneOwnership
+    from consumer.worker.key_order.sequencer import Sequencer
 
 #: Maximum blocking time per read, so that a stop request is noticed.
 _STOP_SECONDS = 1.0
@@ -50,7 +53,7 @@ class Fetcher:
         *,
         poller: Poller,
         start_times: StartTimes,
-        copies: CopyKeeper,
+        before_read: Scheduler,
         suspects: bool,
     ) -> None:
         self._settings = context.settings
@@ -65,23 +68,13 @@ class Fetcher:
         self._gaps = gaps
         self._lost_events = lost_events
         self._start_times = start_times
-        self._copies = copies
+        self._before_read = before_read
         self._locked = LockedKeys(context, deliveries)
         self._reader = DeliveryReader(context, subscription, sizer, deliveries)
         self._retries = RetryPoller(context, poller, sizer, suspects)
         self._ticker = Ticker(context)
         self._reclaimer = Reclaimer(context, subscription, sizer, deliveries, self._available)
-        self._sequencer = lanes and Sequencer(
-            context,
-            subscription,
-            sizer,
-            deliveries,
-            gaps,
-            lanes,
-            self._locked,
-            self._reader.wait_for_prefetch,
-            self._available,
-        )
+        self._sequencer = lanes and self._create_sequencer(context, lanes)
         self._scanner = self._sequencer or self._reclaimer
         self.turns = Turns()
         self._unscanned: set[str] = set()  # the topics that were skipped at the last attempt to reclaim
@@ -89,6 +82,21 @@ class Fetcher:
         self._suspect_ran = False  # the last fetch was a suspect's turn, so other work comes next
         self._redelivery_sources: list[Callable[[set[str]], list[Delivery]]] = [self._reclaim, self._lease]
         self._redeliveries_first = False
+
+    def _create_sequencer(self, context: WorkerContext, lanes: LaneOwnership) -> Sequencer:
+        from consumer.worker.key_order.sequencer import Sequencer
+
+        return Sequencer(
+            context,
+            self._subscription,
+            self._sizer,
+            self._deliveries,
+            self._gaps,
+            lanes,
+            self._locked,
+            self._reader.wait_for_prefetch,
+            self._available,
+        )
 
     def fetch(self, max_wait_seconds: float, supplied: Set[str]) -> list[Delivery]:
         """Fetch a page for a pool of handlers, from the sources whose turn it is, or else from the next with work.
@@ -174,8 +182,7 @@ class Fetcher:
         """
         if self._sequencer:
             self._sequencer.run_due()
-        self._gaps.run_due()
-        self._copies.run_due()
+        self._before_read.run_due()
         if self._sequencer and self._sequencer.awaits_isolation and not self._limits.too_many_retries:
             return self._sequencer.reclaim()
         if not self._suspect_ran and self._reclaimer.is_suspect_overdue:
@@ -287,11 +294,11 @@ class Fetcher:
         if not self._subscription.is_open:
             return []
         due = min(self._poller.due_at, self._retries.due_at, self._ticker.due_at, self._deliveries.due_at)
-        due = min(due, self._copies.due_at)
+        due = min(due, self._before_read.due_at)
         if self._pace.is_resting:  # the other checks can wait for the read, unless a lane's lease would expire
             due = min(due, clock.monotonic() + self._settings.claim_seconds / 4)
         else:
-            due = min(due, self._limits.due_at, self._gaps.due_at)
+            due = min(due, self._limits.due_at)
             if not self._limits.too_many_retries:  # otherwise reclaiming is paused too
                 reclaim_at = 0.0 if self._deliveries.has(SUSPECT) else self._scanner.due_at  # a suspect is due now
                 due = min(reclaim_at, due)

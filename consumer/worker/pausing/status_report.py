@@ -2,16 +2,20 @@
 
 from __future__ import annotations
 
+from typing import TYPE_CHECKING
+
 from consumer.ledger.operator.gap_reports import summarize_gap
 from consumer.ledger.operator.inspection import summarize_failures, summarize_reuse
 from consumer.ledger.operator.outcome_reports import OutcomeSnapshot, read_outcomes
 from consumer.worker.context import WorkerContext
-from consumer.worker.copies import CopyKeeper
 from consumer.worker.outboxes import OutboxTracker
 from outbox.errors import AccessDenied, TransportError, WrongKeyType
 from outbox.loggers import Logger
 from outbox.telemetry.repeats import Throttle
 from outbox.transport.reports import Pause
+
+if TYPE_CHECKING:
+    from consumer.worker.copies import CopyKeeper
 
 _log = Logger("consumer.worker")
 
@@ -26,7 +30,7 @@ _RESTING_RETRY_SECONDS = 60.0
 class StatusReporter:
     """Writes the consumer's report. A Redis failure never interrupts processing."""
 
-    def __init__(self, context: WorkerContext, outboxes: OutboxTracker, copies: CopyKeeper) -> None:
+    def __init__(self, context: WorkerContext, outboxes: OutboxTracker, copies: CopyKeeper | None) -> None:
         self._copies = copies
         self._outboxes = outboxes
         self._consumer = context.consumer
@@ -78,7 +82,7 @@ class StatusReporter:
                 handled_types=consumer.handler_table.handlers,
                 ignored_types=consumer.handler_table.ignored_types(),
                 outcomes=snapshot.outcomes,
-                copies=self._copies.summaries,
+                copies=self._copies.summaries if self._copies else [],
                 paused_topics=paused_topics,
             )
         except TransportError as error:

@@ -6,6 +6,7 @@ Any worker may act on any gap: the row in ``consumer_gaps`` is the only durable 
 from __future__ import annotations
 
 import logging
+import math
 import uuid
 from collections import Counter
 from collections.abc import Callable, Sequence
@@ -107,6 +108,7 @@ class GapTracker:
         self._ledger = context.gateway.ledger
         self._backfiller = Backfiller(context, subscription, start_time_of)
         self._pending_gaps = PendingGapReporter(context)
+        self._pace = context.pace
         self._timer = Timer()
         self._denial_log = Throttle()
         self._gaps_log = Throttle(_REMIND_SECONDS)
@@ -115,7 +117,9 @@ class GapTracker:
 
     @property
     def due_at(self) -> float:
-        """The monotonic time of the next poll."""
+        """The monotonic time of the next poll. While the worker rests, a poll can wait for a read to end."""
+        if self._pace.is_resting:
+            return math.inf
         return self._timer.due_at
 
     def poll_soon(self) -> None:

@@ -143,7 +143,7 @@ def test_later_iterations_share_the_renewal_thread(busy, one_per_fetch):
 
 def test_claim_outlasts_one_missed_renewal(busy):
     busy.begin(claim_seconds=3600)
-    interval = busy.worker._renewal._redis._scheduler.due_at - time.monotonic()
+    interval = busy.worker._parts.renewal._redis._scheduler.due_at - time.monotonic()
     assert 0 < interval <= 0.45 * 3600  # two such periods are shorter than the claim
 
 

@@ -229,7 +229,7 @@ def test_read_only_handler_transaction_is_not_an_outage(
 def test_maintenance_ignores_session_settings_of_handlers(
     database: Database, start: Callable[..., Worker], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("consumer.worker.loop.INTERVAL_SECONDS", 0)
+    monkeypatch.setattr("consumer.worker.periodic.INTERVAL_SECONDS", 0)
     role = f"weak_{uuid7().hex}"
     database.connection.execute(f"CREATE ROLE {role}")
     transport = MemoryTransport()

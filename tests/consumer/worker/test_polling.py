@@ -188,7 +188,7 @@ def test_own_dead_letter_counts_before_the_next_event(site):
 def test_own_gap_is_loaded_at_once(site):
     worker = site.start()
     Ledger(GROUP).gaps.open(site.db, TOPIC, None, "restored")
-    worker._gap_opened()
+    worker._periodic.gap_opened()
     site.statements.clear()
     site.step(worker)
     assert "Gaps.all" in site.statements

@@ -292,7 +292,7 @@ def test_running_worker_replaces_a_lost_start_before_the_other_server_loses_it(s
     if first == "Redis":
         faults.reverse()
     faults[0]()
-    worker._next_verification.trigger()
+    worker._periodic._verification.trigger()
     services.settle()
     services.stop(worker)
     faults[1]()

@@ -52,7 +52,7 @@ def test_worker_names_do_not_accumulate_across_restarts(site: StreamHarness, mon
             transport.close()
     assert names(site) == {f"pod-{n}" for n in range(0, restarts, 2)}
     assert site.pending() == abandoned
-    monkeypatch.setattr("consumer.worker.loop.INTERVAL_SECONDS", 0)
+    monkeypatch.setattr("consumer.worker.periodic.INTERVAL_SECONDS", 0)
     monkeypatch.setattr("consumer.worker.subscription._ABANDONED_SECONDS", 0.05)
     worker = site.worker(wallet(), process_name="ours", claim_seconds=3600)
     with_pending = {f"pod-{n}" for n in range(2, restarts, 4)}
@@ -83,7 +83,7 @@ def test_name_with_pending_deliveries_is_kept(site: StreamHarness) -> None:
 
 @pytest.mark.long
 def test_idle_names_of_crashed_workers_are_removed(site: StreamHarness, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("consumer.worker.loop.INTERVAL_SECONDS", 0)
+    monkeypatch.setattr("consumer.worker.periodic.INTERVAL_SECONDS", 0)
     site.add(entry(), entry())
     site.redis.xgroup_create(site.key(), "ledger", "0")
     for n in range(20):

@@ -235,8 +235,8 @@ class History:
             simulation.start_worker("old", _store_with_handlers)
             [old] = simulation.members("old")
             simulation.step(old)
-            old._listing.start()  # as `run` does
-            simulation.until(old._listing._context.capabilities.workers.read, "the old worker is listed")
+            old._parts.listing.start()  # as `run` does
+            simulation.until(old._parts.listing._context.capabilities.workers.read, "the old worker is listed")
             assert self._repeat_command(lambda command: not command.error, insert_row).resync.differences.kept
         simulation.stop("old")
         self._until_idle(source)

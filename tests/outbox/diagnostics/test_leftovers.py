@@ -210,7 +210,7 @@ def test_leftover_group_is_dropped_only_from_its_topic(harness, start):
 def test_services_that_share_a_name_but_no_topic_are_told_to_rename_one(harness, start, own_url, has_own_database):
     url = own_url if has_own_database else harness.database_url
     for worker in (start(), start(billing("clicks"), database_url=url)):
-        worker._listing.start()  # as `run` does
+        worker._parts.listing.start()  # as `run` does
     with closing(Router.from_url(harness.redis_url, prefix=harness.prefix)) as transport:
         eventually(lambda: len(transport.workers.read()) == 2)
     remedies = [each.do for each in current(harness) if each.code == "name-shared"]

@@ -343,7 +343,7 @@ class _WorkerUntilIdle(Worker):
 
     def run(self) -> None:
         # That thread's exchanges would race with the worker's, and so make the numbers of the points vary.
-        with mock.patch.object(self._peers, "start"):
+        with mock.patch.object(self._parts.peers, "start"):
             super().run()
 
     def run_once(self) -> Counter[Any]:

@@ -198,7 +198,7 @@ class SteppedWorker(Stepped):
         _replace(self._transport, "read", lambda *arguments: read(*arguments[:-1], 0))  # no writer runs while it blocks
         self._worker = Worker(consumer(self.reach), settings, transport=self._transport)
         if not renews:
-            _replace(self._worker._renewal, "start", lambda: None)
+            _replace(self._worker._parts.renewal, "start", lambda: None)
         processor = self._worker._processor
         for name in ("seconds", "_longest"):
             _replace(processor._lock_wait, name, 0.02)  # suspended workers hold ledger rows
@@ -244,7 +244,7 @@ class SteppedWorker(Stepped):
         self._worker._failed(error)
 
     def _disconnect(self) -> None:
-        self._worker._renewal.close()
+        self._worker._parts.renewal.close()
         self._worker._engine.dispose()
         self._transport.close()
 

@@ -131,8 +131,8 @@ def test_complete_copy_is_refused_while_production_runs_a_slow_handler(scene):
     staging = scene.worker(scene.database(scene.production.backup()))
     refusal(staging)
     for _ in range(2):
-        production._checkpointer._touch_timer.trigger()
-        production._checkpointer.touch()
+        production._parts.checkpointer._touch_timer.trigger()
+        production._parts.checkpointer.touch()
         error = refusal(staging)
     assert error.is_copy
 

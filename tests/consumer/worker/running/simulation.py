@@ -32,7 +32,7 @@ from consumer.worker.running.serial import SerialDispatcher
 from consumer.worker.sources import source_of
 from consumer.worker.suspects import SuspectLock
 from outbox import clock
-from outbox.scheduler import Timer
+from outbox.scheduler import PacedTimer, Scheduler
 from outbox.transport import Delivery, is_queue
 
 ROUND_TRIP_SECONDS = 0.002
@@ -347,7 +347,7 @@ def _dispatcher(servers: _Servers, concurrency: int, calls: list[Call]) -> Seria
         stopping=_Inert(wait=time.sleep),
         suspect_lock=SuspectLock(threading.Lock()),
         acknowledgement_delay=_Inert(seconds_for=lambda *arguments: 0.0),
-        pace=_Inert(is_resting=False, timer=lambda factor: Timer()),
+        pace=_Inert(is_resting=False, timer=lambda: PacedTimer(_Inert(delay=lambda seconds, _: seconds))),
     )
     sizer = BatchSizer(BATCH_SIZE, lambda: len(sources), after_crash=False, jobs=servers.is_queue)
     checkpointer: Any = _Inert()
@@ -358,7 +358,6 @@ def _dispatcher(servers: _Servers, concurrency: int, calls: list[Call]) -> Seria
     gaps: Any = _Inert(available_streams=lambda: sources, due_at=_NEVER)
     screens: Any = _Inert(check=lambda *arguments, **options: set(), mark=lambda found: set())
     poller: Any = _Inert(found=Findings(), due_at=_NEVER)
-    copies: Any = _Inert(due_at=_NEVER)
     fetcher = Fetcher(
         context,
         subscription,
@@ -370,7 +369,7 @@ def _dispatcher(servers: _Servers, concurrency: int, calls: list[Call]) -> Seria
         None,
         poller=poller,
         start_times=screens,
-        copies=copies,
+        before_read=Scheduler(),
         suspects=False,
     )
     processor: Any = _Processor(servers, sizer, calls)

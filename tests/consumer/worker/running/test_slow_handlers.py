@@ -105,7 +105,7 @@ def test_blocked_log_handler_does_not_delay_a_timeout(database: Database, start:
 def test_checks_end_when_the_worker_is_idle(database: Database, start: Callable[..., Worker]) -> None:
     app, transport = Consumer("wallet", topics=[TOPIC]), MemoryTransport()
     worker = start(app, transport, standstill_seconds=0.1)
-    calls = worker._progress.calls
+    calls = worker._parts.progress.calls
     app.on("credited")(lambda event, session: eventually(lambda: calls._check in deadlines._thread._due_at))
 
     def ends_the_checks() -> bool:

@@ -151,7 +151,7 @@ def test_calls_of_an_idle_worker_expire(run):
     loop_clock.advance((59 - loop_clock.now()) % 60)  # to the last second of a minute
     app = Consumer("shop", topics=["orders"])
     app.on("placed")(lambda event, session: None)
-    statistics = run(app, [entry("placed") for _ in range(3)], batch_size=1)._progress._statistics
+    statistics = run(app, [entry("placed") for _ in range(3)], batch_size=1)._parts.progress._statistics
     loop_clock.advance(600)
     assert [(each.type, each.calls) for each in statistics.recent()] == [("placed", 3)]
     loop_clock.advance(1)

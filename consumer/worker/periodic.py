@@ -1,0 +1,113 @@
+"""The list of a worker's periodic work, and the findings that make some of it due early.
+
+`Renewal` lists the work that continues in other threads during a handler call.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from functools import partial
+
+from consumer.worker.context import WorkerContext
+from consumer.worker.deliveries import FETCHED, FINISHED, RUNNING
+from consumer.worker.maintenance import INTERVAL_SECONDS, Maintenance
+from consumer.worker.order_guard import OrderGuard
+from consumer.worker.outboxes import POLL_SECONDS, RESTING_POLL_SECONDS
+from consumer.worker.parts import Parts
+from consumer.worker.relay_watch import WATCH_SECONDS, RelayWatch, log_unpublished_topics
+from consumer.worker.restores.checkpoints import CHECKS_PER_TAKEOVER
+from outbox.scheduler import Scheduler, Timer
+
+
+class PeriodicWork:
+    """Runs the work that precedes each step of the dispatcher, in the order of its list.
+
+    Args:
+        started: Called once the settings and the tables have been validated.
+    """
+
+    def __init__(self, context: WorkerContext, parts: Parts, started: Callable[[], None]) -> None:
+        self._parts = parts
+        self._pace = context.pace
+        self._scheduler = Scheduler()
+        every = self._scheduler.every
+        paced = partial(self._scheduler.paced, context.pace)
+        maintenance = Maintenance(context, parts.subscription, parts.outboxes, parts.gaps, parts.start_times)
+        log_unpublished = partial(log_unpublished_topics, context.consumer, parts.subscription, context.transport)
+        inherited = context.state.maintenance_due  # from the process that this one replaces
+        takeover_seconds = context.settings.takeover_seconds
+        check_seconds = takeover_seconds / CHECKS_PER_TAKEOVER
+        resting_verification_seconds = 12 * takeover_seconds  # a minute by default
+
+        every(INTERVAL_SECONDS, maintenance.maintain_partitions, Timer(inherited))
+        self._discovery = paced(POLL_SECONDS, parts.outboxes.discover, resting_seconds=RESTING_POLL_SECONDS)
+        every(0, parts.subscription.refresh)  # validates the settings before anything is purged
+        # Due at every start, because it registers the topics.
+        self._registration = every(INTERVAL_SECONDS, maintenance.apply_retention)
+        every(INTERVAL_SECONDS, maintenance.release_unsequenced)  # before a new event can overtake the parked ones
+        every(INTERVAL_SECONDS, maintenance.trim_replay_streams, Timer(inherited))
+        every(10 * INTERVAL_SECONDS, parts.subscription.remove_workers, Timer(inherited))  # those idle for an hour
+        every(INTERVAL_SECONDS, parts.lost_events.trim, Timer(inherited))
+        every(WATCH_SECONDS, RelayWatch(context.gateway).check).reset(WATCH_SECONDS)  # a relay may be starting too
+        every(WATCH_SECONDS, log_unpublished).reset(WATCH_SECONDS)
+        every(0, parts.processor.check_database)
+        if parts.copies:
+            every(0, parts.copies.check_tables)
+        every(POLL_SECONDS, OrderGuard(context.consumer, parts.outboxes).check)
+        every(0, started)
+        every(takeover_seconds / 2, self._rest)
+        self._verification = paced(check_seconds, self._verify, resting_seconds=resting_verification_seconds)
+        every(0, self._recover)
+        every(0, parts.expiry.run)
+        every(0, parts.deliveries.acknowledge_when_due)
+        self._screening = paced(check_seconds, self._screen_fetched, resting_seconds=takeover_seconds)
+
+        # These precede each read instead, so they stop while the consumer is paused. A gap can also open within a step,
+        # and must hold back its stream before the next read.
+        parts.before_read.add(parts.gaps)
+        if parts.copies:
+            parts.before_read.add(parts.copies)
+
+    def run_due(self) -> None:
+        self._scheduler.run_due()
+
+    def check_servers_again(self) -> None:
+        """Call after an outage, from which either server may return with an earlier state."""
+        self._parts.peers.read_soon()
+        self._parts.outboxes.reset()
+        self._discovery.trigger()
+        self._verification.trigger()
+        self._screening.trigger()  # the error may have interrupted the check of the kept deliveries
+
+    def streams_changed(self) -> None:
+        self._pace.wake()
+        self._parts.gaps.poll_soon()
+        self._verification.trigger()
+        if self._parts.lanes:
+            self._parts.lanes.timer.trigger()
+
+    def gap_opened(self) -> None:
+        self._pace.wake()
+        self._parts.gaps.poll_soon()
+        self._registration.trigger()  # either server may have lost the start times
+        self._parts.peers.read_soon()
+        self._parts.lost_events.rewind()
+        self._screening.trigger()
+
+    def _rest(self) -> None:
+        if self._pace.is_resting and not self._parts.checkpointer.stay_active():
+            self._pace.wake()
+
+    def _verify(self) -> None:
+        parts = self._parts
+        # With concurrency, a running delivery may have committed on a server that has since been replaced.
+        parts.checkpointer.verify(has_unacknowledged=parts.deliveries.has(FINISHED, RUNNING))
+        parts.outboxes.drop_retired()
+        parts.subscription.refresh()
+
+    def _recover(self) -> float:
+        self._screening.trigger()  # recovered deliveries do not pass through a fetch
+        return self._parts.recovery.recover()
+
+    def _screen_fetched(self) -> None:
+        self._parts.fetcher.screen(self._parts.deliveries.of(FETCHED), all_streams=True)
