@@ -6,7 +6,7 @@ import json
 import sys
 import uuid
 from collections.abc import Iterable, Iterator, Sequence
-from contextlib import ExitStack, closing
+from contextlib import ExitStack
 from datetime import timedelta
 from itertools import chain, islice
 from typing import Annotated, Any
@@ -26,9 +26,10 @@ from consumer.operations.reconcile import Found, Report, repairable
 from consumer.operations.reconcile import reconcile as compare
 from consumer.processing.joined.startup import default_settings
 from consumer.settings import ConsumerSettings
-from outbox import doctor, operations
+from outbox import operations
 from outbox.cli import completion
 from outbox.cli.commands import Json, Rate, confirm_or_abort, report_elapsed, signal_flag, with_progress
+from outbox.diagnostics.connections import open_transport
 from outbox.errors import SchemaError, SettingsError, TransportError
 from outbox.operations.replay import EVENTS_PER_SECOND, replay_positions
 from outbox.postgres import connections
@@ -190,7 +191,7 @@ def _clock_offsets(store: Store, outbox: Connection, transport: Router, topics: 
 def _ask_redis(topics: Sequence[str], settings: ConsumerSettings) -> tuple[list[KnownOutbox], dict[str, set[str]]]:
     """Return the topics' outboxes and stream owners. A comparison also works while Redis is unavailable."""
     try:
-        with closing(doctor.transport(settings)) as router:
+        with open_transport(settings) as router:
             return list(published_outboxes(router, topics)), stream_owners(router, topics, settings.lanes)
     except TransportError:
         return [], {}

@@ -23,10 +23,11 @@ from consumer.settings import ConsumerSettings
 from consumer.worker.maintenance import MARGIN_SECONDS
 from consumer.worker.pausing.limits import has_several_job_types, limit_effect, topics_at_limit
 from consumer.worker.subscription import published_lanes, retention_days_needed
+from outbox.diagnostics.connections import open_transport
 from outbox.diagnostics.judge.consumer_problems import consumer_problems, gap_problem, operator_pause
 from outbox.diagnostics.judge.problems import unknown_topic
 from outbox.diagnostics.judge.verdicts import group_missing
-from outbox.doctor import Examination, Finding, Limits, check_functions, clocks, connect, error, ok, transport, warning
+from outbox.doctor import Examination, Finding, Limits, check_functions, clocks, connect, error, ok, warning
 from outbox.doctor.postgres_checks import (
     check_grants,
     check_partition_privileges,
@@ -95,7 +96,7 @@ def examine(
     # The check of copies would run a lifespan, and a starting worker does it anyway.
     if has_tables and consumer.copies and not (hosted or consumer.lifespan_function):
         examination.add(_copies(consumer, settings))
-    with closing(transport(settings)) as router:
+    with open_transport(settings) as router:
         servers = query_servers(examination, router)
         if servers:
             named = _named_outboxes(router, consumer)

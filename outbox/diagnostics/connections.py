@@ -81,8 +81,9 @@ def opened_site(
         yield Site(store, connection, transport, consumer_schema, database_seconds)
 
 
-def open_transport(settings: Settings, seconds: float) -> closing[Router]:
-    """Return a context manager for a transport with the given Redis timeout. It connects on first use."""
+def open_transport(settings: Settings, seconds: float | None = None) -> closing[Router]:
+    """Return a context manager for a transport that connects on first use. `seconds` overrides its timeout."""
+    seconds = seconds or settings.redis_timeout_seconds
     url = settings.redis_url.get_secret_value()
     return closing(Router.from_url(url, prefix=settings.key_prefix, timeout_seconds=seconds))
 
@@ -102,7 +103,7 @@ def unnamed_streams(transport: Router) -> Iterator[None]:
 def _connected(settings: RelaySettings, redis_seconds: float | None) -> Iterator[tuple[Connection, Router]]:
     url = settings.database_url.get_secret_value()
     with (
-        open_transport(settings, redis_seconds or settings.redis_timeout_seconds) as transport,
+        open_transport(settings, redis_seconds) as transport,
         connections.connect(url, "outbox operations", autocommit=True) as connection,
     ):
         yield connection, transport

@@ -4,7 +4,7 @@
 documented in docs/reference/doctor.md. The server checks are shared with the consumer.
 
 - `findings`: the warning thresholds, and which findings prevent a start.
-- `examination`: connections for the checks, and the collector of their findings.
+- `examination`: the PostgreSQL connection for the checks, and the collector of their findings.
 - `postgres_checks`: checks of PostgreSQL settings, transactions, privileges and partitions.
 - `search_path`: the check for a search path that the library's tables do not follow.
 - `function_checks`: checks of the built-in PostgreSQL functions that hosted services may refuse.
@@ -19,7 +19,7 @@ documented in docs/reference/doctor.md. The server checks are shared with the co
 
 from outbox.diagnostics.findings import Finding, error, ok, warning
 from outbox.doctor.clock_checks import clocks
-from outbox.doctor.examination import Examination, connect, transport
+from outbox.doctor.examination import Examination, connect
 from outbox.doctor.findings import TRANSACTION_SECONDS, Limits, dangerous
 from outbox.doctor.function_checks import check_functions
 from outbox.doctor.postgres_checks import check_grants
@@ -38,6 +38,5 @@ __all__ = [
     "error",
     "examine",
     "ok",
-    "transport",
     "warning",
 ]

@@ -4,9 +4,10 @@ from __future__ import annotations
 
 from contextlib import closing
 
+from outbox.diagnostics.connections import open_transport
 from outbox.diagnostics.findings import Finding
 from outbox.doctor.clock_checks import clocks
-from outbox.doctor.examination import Examination, connect, transport
+from outbox.doctor.examination import Examination, connect
 from outbox.doctor.findings import Limits
 from outbox.doctor.postgres_checks import database, tables, transactions
 from outbox.doctor.redis_checks import check_redis_servers, query_servers
@@ -34,7 +35,7 @@ def examine_consumer_database(settings: RelaySettings, consumer_schema: str) -> 
         if facts is not None and facts.transactions:
             examination.add(transactions(connection, facts, limits))
             examination.add(tables(connection, "consumer", consumer_schema, {"consumer_schema_version": "SELECT"}))
-    with closing(transport(settings)) as router:
+    with open_transport(settings) as router:
         servers = query_servers(examination, router)
     examination.add(check_redis_servers(servers, limits, settings.max_memory_share))
     examination.add(clocks(facts, servers, limits))

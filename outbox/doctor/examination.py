@@ -1,4 +1,4 @@
-"""Connections for the checks, and the collector of their findings."""
+"""The PostgreSQL connection for the checks, and the collector of their findings."""
 
 from __future__ import annotations
 
@@ -16,7 +16,6 @@ from outbox.postgres import connections
 from outbox.settings import Settings
 from outbox.store import Connection, DatabaseFacts, database_facts, is_session_pooled
 from outbox.text.formatting import one_line
-from outbox.transport.router import Router
 
 T = TypeVar("T")
 
@@ -92,12 +91,3 @@ class Examination:
 def connect(settings: Settings, application: str) -> Connection:
     """Open a PostgreSQL connection for the checks."""
     return connections.connect(settings.database_url.get_secret_value(), application, autocommit=True)
-
-
-def transport(settings: Settings) -> Router:
-    """Create a transport for the checks."""
-    return Router.from_url(
-        settings.redis_url.get_secret_value(),
-        prefix=settings.key_prefix,
-        timeout_seconds=settings.redis_timeout_seconds,
-    )

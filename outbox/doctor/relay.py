@@ -4,9 +4,10 @@ from __future__ import annotations
 
 from contextlib import closing
 
+from outbox.diagnostics.connections import open_transport
 from outbox.diagnostics.findings import Finding
 from outbox.doctor.clock_checks import clocks
-from outbox.doctor.examination import Examination, connect, transport
+from outbox.doctor.examination import Examination, connect
 from outbox.doctor.findings import Limits
 from outbox.doctor.function_checks import check_functions
 from outbox.doctor.outbox_checks import (
@@ -35,7 +36,7 @@ def examine(settings: RelaySettings, limits: Limits | None = None, consumer_sche
     """
     examination, limits = Examination(), limits or Limits()
     known = DatabaseState()
-    with closing(transport(settings)) as router:
+    with open_transport(settings) as router:
         connection = examination.attempt(lambda: connect(settings, "outbox doctor"))
         if connection is not None:
             with closing(connection):
