@@ -92,8 +92,8 @@ def _open_pacer(stack: ExitStack, database_url: str, store: Store, connection: C
     from pydantic import SecretStr
 
     from outbox.diagnostics.connections import REDIS_TIMEOUT_SECONDS, open_transport
+    from outbox.diagnostics.read.topic_backlog import TopicBacklog
     from outbox.operations.record_rows import Pacer
-    from outbox.operations.topic_backlog import TopicBacklog
     from outbox.settings import RelaySettings
     from outbox.telemetry.repeats import Throttle
 

@@ -35,6 +35,14 @@ def is_server_error(reply: object) -> TypeGuard[TransportError]:
     return isinstance(reply, TransportError) and not isinstance(reply, StreamUnusable)
 
 
+def relay_position(marker: Marker | TransportError | None, declared: Mapping[str, int]) -> int:
+    """Return the batch after which a stream's batches are unpublished, given each group's last acknowledged one.
+
+    Lost batches that all groups acknowledged are not republished.
+    """
+    return marker.seq if isinstance(marker, Marker) else min(declared.values(), default=0)
+
+
 @dataclass(frozen=True, slots=True)
 class OutboxFacts:
     """The outbox tables. See `Status` and `GroupStatus` for the fields that they share.
@@ -139,9 +147,8 @@ class StreamFacts:
 
     @property
     def unpublished(self) -> BatchRange:
-        """The range of sealed batches not in Redis. Lost batches that all groups acknowledged are not republished."""
-        after = self.published if self.published is not None else min(self.declared.values(), default=0)
-        return self.head.stream, after, self.head.seq
+        """The range of sealed batches that the relay has yet to publish."""
+        return self.head.stream, relay_position(self.marker, self.declared), self.head.seq
 
     @property
     def unowned(self) -> BatchRange | None:

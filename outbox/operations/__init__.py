@@ -3,7 +3,7 @@
 - `admin`: dropping a consumer group, starting a new epoch, and taking over the streams of a dropped database.
 - `retirement`: retiring an outbox.
 - `replay`: republishing retained events.
-- `record_rows`: recording a table's existing rows, at a pace that `topic_backlog` measures.
+- `record_rows`: recording a table's existing rows, at the pace of the topic's consumers.
 """
 
 from outbox.diagnostics.connections import opened

@@ -9,9 +9,9 @@ from typing import Final, TypeVar
 import psycopg
 
 from outbox import clock
+from outbox.diagnostics.read.topic_backlog import ConsumerBacklog, TopicBacklog
 from outbox.errors import SettingsError, TransportError
 from outbox.loggers import Logger
-from outbox.operations.topic_backlog import ConsumerBacklog, TopicBacklog
 from outbox.postgres.schema import check_revision
 from outbox.retry import Stop
 from outbox.store import Connection, Store

@@ -10,6 +10,7 @@ from collections import Counter
 from collections.abc import Mapping
 from dataclasses import dataclass, replace
 
+from outbox.diagnostics.facts import relay_position
 from outbox.diagnostics.judge.consumers import count_workers
 from outbox.diagnostics.judge.failures import describe_pause
 from outbox.diagnostics.read.redis import count_checkpoint_workers, read_workers
@@ -62,7 +63,7 @@ class TopicBacklog:
         published = Counter(dict.fromkeys(running, 0))
         for head in heads:
             stream = or_raise(replies[head.stream])
-            position = _relay_position(stream, groups.get(head.stream, {}))
+            position = relay_position(stream.marker, groups.get(head.stream, {}))
             if position < head.seq:
                 unpublished += self.store.batches.events_between(self.connection, head.stream, position, head.seq)
             published.update(_unacknowledged(stream))
@@ -85,13 +86,6 @@ class TopicBacklog:
         listed = read_workers(self.transport)
         counted = [replace(each, workers=count_workers(each, checkpoints, listed)) for each in readers]
         return sorted(each.name for each in counted if each.is_running and not describe_pause(each))
-
-
-def _relay_position(stream: StreamBacklog, acked: Mapping[str, int]) -> int:
-    """Return the batch after which the relay will publish. It restores a lost stream from its slowest group on."""
-    if stream.marker:
-        return stream.marker.seq
-    return min(acked.values(), default=0)
 
 
 def _unacknowledged(stream: StreamBacklog) -> dict[str, int]:
