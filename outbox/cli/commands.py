@@ -40,6 +40,7 @@ if TYPE_CHECKING:
     from outbox.postgres.roles import Role
     from outbox.retry import Stop
     from outbox.settings import Settings
+    from outbox.store import Connection
 
 _log = Logger("outbox")
 #: Interval between progress lines.
@@ -229,7 +230,6 @@ def run_migrate(
     """
     from outbox.doctor import check_grants
     from outbox.doctor.search_path import check_search_path
-    from outbox.doctor.table_checks import maintain_recorded_tables
     from outbox.postgres import connections
     from outbox.postgres import schema as schemas
     from outbox.settings import database_url_from_environment
@@ -246,12 +246,28 @@ def run_migrate(
             findings = list(check_grants(connection, branch, schema, roles))
             findings += check_search_path(connection, branch, is_schema_set=bool(configured))
             if branch == "outbox":
-                findings += maintain_recorded_tables(connection, schema)
+                findings += _maintain_recorded_tables(connection, schema)
     for finding in findings:
         if finding.level != "ok":
             typer.echo(f"warning: {finding.what}\n  -> {finding.do}", err=True)
     message = f"{branch} tables in schema {schema} are at revision {revision}"
     typer.echo(json.dumps({"tables": branch, "schema": schema, "revision": revision}) if as_json else message)
+
+
+def _maintain_recorded_tables(connection: Connection, schema: str) -> Iterator[Finding]:
+    """Maintain the tables, and report what remains. It does not know their consumers."""
+    from outbox.diagnostics.findings import warning
+    from outbox.diagnostics.judge.tables import table_problems
+    from outbox.store.recorded_tables import recorded_tables
+    from outbox.store.recording_maintenance import RecordingMaintenance
+
+    for topic in RecordingMaintenance(schema).maintain_all(connection):
+        yield warning(
+            "table-unrecorded",
+            f"the table of topic {topic} was not maintained, because it is locked or the database is read-only",
+            "A relay maintains it later, or you can run `outbox migrate` again.",
+        )
+    yield from table_problems(recorded_tables(connection, schema), read_topics=())
 
 
 _LEVEL_LABELS = {"error": "FAIL", "warning": "warn", "ok": "ok"}

@@ -8,9 +8,10 @@ from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from typing import Final
 
-from outbox.diagnostics.facts import OutboxFacts
+from outbox.diagnostics.facts import OutboxFacts, is_server_error, relay_position
 from outbox.diagnostics.findings import Finding, error, ok, split_remedy, warning
 from outbox.diagnostics.judge.verdicts import group_missing, relay_problem, unread_topics
+from outbox.diagnostics.read.outbox import read_publishing
 from outbox.doctor.findings import Limits
 from outbox.doctor.postgres_checks import check_partition_privileges, check_purge_privileges, partitions
 from outbox.doctor.redis_checks import stream_unusable
@@ -22,8 +23,7 @@ from outbox.relay.recovery.lease import Candidate
 from outbox.relay.registration import name_taken, propose_namespace
 from outbox.relay.streams import check_marker_owners, stale_reason
 from outbox.settings import RelaySettings
-from outbox.store import Connection, DatabaseFacts, GroupProgress, Store, StreamHead, moves, read_only_transaction
-from outbox.store.recorded_tables import recorded_tables
+from outbox.store import Connection, DatabaseFacts, GroupProgress, Store, StreamHead, read_only_transaction
 from outbox.text.counts import format_count
 from outbox.text.formatting import format_duration
 from outbox.transport import Marker, StreamInfo, StreamState, streams_of, topic_of
@@ -35,7 +35,7 @@ _MAX_UNSEALED: Final = 10_000
 
 @dataclass(slots=True)
 class DatabaseState:
-    """PostgreSQL state needed by the Redis checks. `outbox` has only the facts that `check_publishing` uses."""
+    """PostgreSQL state needed by the Redis checks. `outbox` has only the facts of `read_publishing`."""
 
     facts: DatabaseFacts | None = None
     progress: Sequence[GroupProgress] = ()
@@ -55,18 +55,9 @@ def check_outbox(
     yield from _partitions(connection, store, settings)
     known.candidate = Candidate.read(store, connection)
     with read_only_transaction(connection):
-        heads = store.batches.heads(connection)
         known.progress = store.groups.progress(connection)
-        known.outbox = OutboxFacts(
-            identity=store.epochs.identity(connection),
-            epoch=store.epochs.current(connection),
-            heads=heads,
-            unsealed=store.status.unsealed(connection, _MAX_UNSEALED),
-            relays=store.status.relay_count(connection),
-            is_moved=moves.locate(connection, store.schema).moved,
-            tables=recorded_tables(connection, store.schema),
-        )
-    yield from _lanes(heads, settings)
+        known.outbox = read_publishing(store, connection, _MAX_UNSEALED)
+    yield from _lanes(known.outbox.heads, settings)
 
 
 def check_name(connection: Connection, store: Store, router: Router, settings: RelaySettings) -> Iterator[Finding]:
@@ -203,7 +194,6 @@ def check_groups(router: Router, progress: Sequence[GroupProgress], limits: Limi
 def check_publishing(router: Router, known: DatabaseState, settings: RelaySettings) -> Iterator[Finding]:
     """Check that recorded events are published and that their topics have consumers."""
     outbox = known.outbox
-    groups = known.progress
     topics = {*outbox.unsealed, *outbox.recorded_topics}
     streams = {stream for topic in topics for stream in streams_of(topic, settings.lanes.get(topic, 1))}
     streams.update(head.stream for head in outbox.heads)
@@ -211,7 +201,7 @@ def check_publishing(router: Router, known: DatabaseState, settings: RelaySettin
     for stream, found in markers.items():
         if isinstance(found, OtherOutbox):
             yield stream_unusable(stream, found)
-    has_backlog = outbox.unsealed or any(_is_unpublished(head, markers[head.stream], groups) for head in outbox.heads)
+    has_backlog = outbox.unsealed or any(_is_unpublished(head, markers[head.stream], outbox) for head in outbox.heads)
     refusal = known.candidate.refusal(router) if known.candidate else None
     if problem := relay_problem(
         stale=refusal or stale_reason(markers, outbox.epoch or 0),
@@ -224,17 +214,12 @@ def check_publishing(router: Router, known: DatabaseState, settings: RelaySettin
     elif outbox.relays is not None:
         connected = f"{format_count(outbox.relays, 'relay')} connected"
         yield ok("relay-missing", connected if has_backlog else f"{connected}, no unpublished events")
-    yield from _unread(router, [stream for stream, found in markers.items() if isinstance(found, Marker)], groups)
+    yield from _unread(router, [stream for stream, found in markers.items() if isinstance(found, Marker)], outbox)
 
 
-def _is_unpublished(head: StreamHead, marker: Marker | TransportError | None, groups: Sequence[GroupProgress]) -> bool:
-    """Return whether Redis lacks sealed events. Lost batches that all groups acknowledged are not republished."""
-    if isinstance(marker, Marker):
-        return marker.seq < head.seq
-    if marker is not None and not isinstance(marker, StreamUnusable):  # Redis did not respond
-        return False
-    backlogs = [group.events for group in groups if group.stream == head.stream]
-    return not backlogs or any(backlogs)
+def _is_unpublished(head: StreamHead, marker: Marker | TransportError | None, outbox: OutboxFacts) -> bool:
+    """Return whether Redis is known to lack sealed events."""
+    return not is_server_error(marker) and relay_position(marker, outbox.groups.get(head.stream, {})) < head.seq
 
 
 def _upgrade_advice(router: Router, stream: str) -> str:
@@ -242,10 +227,10 @@ def _upgrade_advice(router: Router, stream: str) -> str:
     return "If `outbox status` reports consumer-outdated, upgrade that consumer. " if is_named else ""
 
 
-def _unread(router: Router, streams: Sequence[str], groups: Sequence[GroupProgress]) -> list[Finding]:
+def _unread(router: Router, streams: Sequence[str], outbox: OutboxFacts) -> list[Finding]:
     states = [(topic_of(name), state) for name, state in router.look(streams).items() if isinstance(state, StreamState)]
     published = {topic for topic, state in states if state.length}
-    subscribed = {topic for topic, state in states if state.groups} | {topic_of(group.stream) for group in groups}
+    subscribed = {topic for topic, state in states if state.groups} | set(map(topic_of, outbox.groups))
     unread = unread_topics(published, subscribed)
     findings = [replace(each, do=_upgrade_advice(router, each.topics[0]) + each.do) for each in unread]
     return findings or [ok("topic-unread", "every topic with events has a consumer")]

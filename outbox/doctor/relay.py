@@ -81,6 +81,6 @@ def _check_database(
     examination.add(check_grants(connection, "outbox", settings.schema_name, ROLES))
     examination.add(check_publications(connection, settings.schema_name, "outbox"))
     examination.add(check_outbox(connection, store, settings, known))
-    examination.add(check_recorded_tables(connection, store, router))
+    examination.add(check_recorded_tables(connection, store, router, known.outbox))
     topics = {topic_of(stream) for stream in known.streams}
     examination.add(check_retention(connection, settings, topics, consumer_schema))

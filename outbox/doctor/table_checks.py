@@ -5,13 +5,13 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
 
+from outbox.diagnostics.facts import OutboxFacts
 from outbox.diagnostics.findings import Finding, ok, warning
 from outbox.diagnostics.judge.tables import cast_problem, table_problems
 from outbox.errors import TransportError
 from outbox.postgres.roles import SNAPSHOTS, missing_privileges
-from outbox.store import Connection, Store
+from outbox.store import Connection, Store, groups_by_stream
 from outbox.store.recorded_tables import RecordedTable, recorded_tables
-from outbox.store.recording_maintenance import RecordingMaintenance
 from outbox.store.snapshots import Snapshots
 from outbox.text.counts import format_count
 from outbox.transport import Router, topic_of
@@ -19,19 +19,23 @@ from outbox.transport.readers import readers_by_topic
 from outbox.transport.reports import ConsumerStatus
 
 
-def check_recorded_tables(connection: Connection, store: Store, router: Router) -> Iterator[Finding]:
-    """Check that the copies of each recorded table can follow it."""
-    tables = recorded_tables(connection, store.schema)
-    groups = [(group.stream, group.name) for group in store.groups.all(connection)]
+def check_recorded_tables(
+    connection: Connection, store: Store, router: Router, outbox: OutboxFacts | None = None
+) -> Iterator[Finding]:
+    """Check that the copies of each recorded table can follow it. It also runs if `outbox` could not be read."""
+    if outbox is None or not outbox.exists:
+        tables = recorded_tables(connection, store.schema)
+        outbox = OutboxFacts(tables=tables, groups=groups_by_stream(store.groups.all(connection)))
+    groups = [(stream, name) for stream, names in outbox.groups.items() for name in names]
     consumers: list[ConsumerStatus] = []
-    if router.reports and any(table.stale or not table.is_filled for table in tables):
+    if router.reports and any(table.stale or not table.is_filled for table in outbox.tables):
         with suppress(TransportError):  # the checks of Redis report it
             consumers += router.reports.read().values()
     read_topics = {topic_of(stream) for stream, _ in groups}
-    problems = list(table_problems(tables, read_topics, readers_by_topic(groups, consumers)))
-    problems += [cast_problem(table) for table in tables if table.cast_columns]
+    problems = list(table_problems(outbox.tables, read_topics, readers_by_topic(groups, consumers)))
+    problems += [cast_problem(table) for table in outbox.tables if table.cast_columns]
     yield from problems
-    for table in tables:
+    for table in outbox.tables:
         if table.new_partitions and not table.fault:
             yield warning(
                 "partition-truncate",
@@ -39,22 +43,11 @@ def check_recorded_tables(connection: Connection, store: Store, router: Router) 
                 f"{table.new_partitions[0]}: a TRUNCATE that names only such a partition is not recorded",
                 "If you truncate single partitions, call outbox_record_changes for the table again.",
             )
-    recorded = [table for table in tables if table.is_recorded]
+    recorded = [table for table in outbox.tables if table.is_recorded]
     if recorded:
         yield from _check_snapshot_rights(connection, store.schema, recorded)
     if not problems:
         yield ok("table-unrecorded", f"{format_count(len(recorded), 'recorded table')} checked")
-
-
-def maintain_recorded_tables(connection: Connection, schema: str) -> Iterator[Finding]:
-    """Maintain the tables for `outbox migrate`, and report what remains. It does not know their consumers."""
-    for topic in RecordingMaintenance(schema).maintain_all(connection):
-        yield warning(
-            "table-unrecorded",
-            f"the table of topic {topic} was not maintained, because it is locked or the database is read-only",
-            "A relay maintains it later, or you can run `outbox migrate` again.",
-        )
-    yield from table_problems(recorded_tables(connection, schema), read_topics=())
 
 
 def _check_snapshot_rights(connection: Connection, schema: str, tables: Sequence[RecordedTable]) -> Iterator[Finding]:
