@@ -66,6 +66,7 @@ class RelayContext:
             timeout_seconds=settings.redis_timeout_seconds,
             wait=Wait(settings.wait_replicas, settings.wait_aof, settings.wait_timeout_seconds),
         )
+        self.capabilities = capabilities_of(self.transport)
         self.observe = guarded(observer)
         self.store = Store(settings.schema_name)
         self.restores = RestoreGuard("outbox", settings.schema_name, TABLES)
@@ -93,7 +94,7 @@ class RelayContext:
 
     def drop_results(self) -> None:
         """Make room in Redis for new events. Job results are best-effort, and no consumer would free them."""
-        if drop := capabilities_of(self.transport).drop_results:
+        if drop := self.capabilities.drop_results:
             drop()
 
     def connect(self) -> Connection:

@@ -32,7 +32,6 @@ from outbox.scheduler import Timer
 from outbox.store import Connection
 from outbox.text.formatting import one_line
 from outbox.transport import is_queue
-from outbox.transport.capabilities import capabilities_of
 from outbox.transport.queue.delays import DelayScan, QueueDelays
 
 _log = Logger("outbox.relay")
@@ -61,7 +60,7 @@ class DelayedJobs:
         self._epochs = epochs
         self._sealer = sealer
         self._table = context.store.delayed
-        self._queues = capabilities_of(context.transport).delays
+        self._queues = context.capabilities.delays
         self._topics: set[str] = set()  # queues that have copies
         self._cursors: dict[str, tuple[str, uuid.UUID]] = {}  # unfinished comparisons: `stored` field and next ID
         self._denied: list[str] = []  # missing privileges

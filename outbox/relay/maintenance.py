@@ -21,7 +21,6 @@ from outbox.store import Connection, Expiry
 from outbox.telemetry.repeats import Throttle
 from outbox.text.formatting import one_line
 from outbox.transport import Marker
-from outbox.transport.capabilities import capabilities_of
 
 _log = Logger("outbox.relay")
 
@@ -103,7 +102,7 @@ class OutboxMaintenance:
 
         Its backlog would otherwise grow without limit. Expiring the backlog instead would leave a hole in the stream.
         """
-        discard = capabilities_of(self._context.transport).discard_unread
+        discard = self._context.capabilities.discard_unread
         newest = (name, marker.seq - 1, marker.seq)
         _, age = self._context.store.batches.range_totals(self._context.connect(), [newest])[newest]
         has_expired = age is None or age > self._context.settings.retention_seconds

@@ -24,7 +24,6 @@ from outbox.relay.streams import Streams
 from outbox.telemetry import Trimmed
 from outbox.telemetry.repeats import Throttle
 from outbox.transport import is_queue, topic_of
-from outbox.transport.capabilities import capabilities_of
 from outbox.transport.redis.usage import MemoryUsage, NodeMemory
 
 _log = Logger("outbox.streams")
@@ -49,7 +48,7 @@ class MemoryLimits:
         self._context = context
         self._streams = streams
         self._limit = context.settings.max_memory_share
-        self._usage = capabilities_of(context.transport).memory_usage
+        self._usage = context.capabilities.memory_usage
         self._full_nodes: set[str] = set()
         self._estimate_log = Throttle()
 

@@ -7,7 +7,6 @@ report or dropping the group removes that record, so it outlasts stopped workers
 from __future__ import annotations
 
 from outbox.relay.context import RelayContext
-from outbox.transport.capabilities import capabilities_of
 from outbox.transport.reports import CURRENT_REPORT_SECONDS
 
 #: A report's age is in whole seconds, and is not measured at the same instant as that of the record.
@@ -19,7 +18,7 @@ class PendingGaps:
 
     def __init__(self, context: RelayContext) -> None:
         self._context = context
-        self._reports = capabilities_of(context.transport).reports
+        self._reports = context.capabilities.reports
         self.timer = context.pace.timer()
 
     def refresh(self) -> set[str]:

@@ -114,7 +114,7 @@ class Registrar:
 
     def _select(self, namespace: Namespace) -> None:
         if namespace != self._context.namespace:
-            select = capabilities_of(self._context.transport).select_namespace
+            select = self._context.capabilities.select_namespace
             if select is None:
                 raise _unsupported(self._context.transport)
             select(namespace)
@@ -128,7 +128,7 @@ class Registrar:
 
     def _declare_consumers(self, connection: Connection, streams: list[str]) -> None:
         """Declare a group for each consumer that has reported a stream's topic. A queue keeps its jobs without one."""
-        reports = capabilities_of(self._context.transport).reports
+        reports = self._context.capabilities.reports
         if not reports:
             return
         missing = [

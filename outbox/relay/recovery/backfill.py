@@ -24,7 +24,7 @@ from outbox.store import Row
 from outbox.store.statements import DATA, EVENT_ID, HEADERS, TYPE
 from outbox.telemetry.repeats import Throttle
 from outbox.transport import is_queue, replay_stream, topic_of
-from outbox.transport.capabilities import capabilities_of, memory_share_of
+from outbox.transport.capabilities import memory_share_of
 from outbox.transport.redis.backfill import BackfillChannel, BackfillReply, BackfillRequest
 from outbox.transport.redis.snapshots import SNAPSHOT_SUFFIX, SnapshotRequest
 
@@ -59,7 +59,7 @@ class BackfillServer:
         self._streams = streams
         self._epochs = epochs
         self._delayed = delayed
-        self._channel = capabilities_of(context.transport).backfills
+        self._channel = context.capabilities.backfills
         self._full_poll = context.pace.timer()
         self._resting_poll_seconds = 5 * context.settings.check_seconds
         self._active_poll = Timer()

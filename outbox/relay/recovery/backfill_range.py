@@ -15,7 +15,6 @@ from outbox.relay.streams import Stream, Streams
 from outbox.store import Batch, Row
 from outbox.store.statements import DATA, EVENT_ID, TYPE
 from outbox.transport import Marker, StreamState, batch_number, is_queue
-from outbox.transport.capabilities import capabilities_of
 from outbox.transport.redis.backfill import BackfillReply, BackfillRequest
 
 _POSITION = re.compile(r"[0-9]{1,18}/([0-9]{1,18}:[0-9A-Za-z-]+)")
@@ -128,7 +127,7 @@ class BackfillRange:
 
     def _skip_before_start(self) -> None:
         """Advance past the batches that a consumer with ``start="latest"`` does not want."""
-        times = capabilities_of(self._context.transport).publication_times
+        times = self._context.capabilities.publication_times
         if self.request.start_ms is None or times is None:
             return
         # In this order, a delay between the two clocks makes the range longer, never shorter.

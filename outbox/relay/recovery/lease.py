@@ -60,7 +60,7 @@ class PublisherLease:
         self._context = context
         self._on_lost = on_lost
         self._store = Store(context.settings.schema_name)  # without the fence, which is stale after a server change
-        self._leases = capabilities_of(context.transport).leases
+        self._leases = context.capabilities.leases
         self._target = _target(context.settings)
         self._timer = context.pace.timer()
         self._held = ""  # the instance for which this relay last renewed

@@ -26,7 +26,6 @@ from outbox.relay.streams import Stream, Streams
 from outbox.scheduler import Timer
 from outbox.text.counts import format_count
 from outbox.transport import Marker
-from outbox.transport.capabilities import capabilities_of
 from outbox.transport.losses import EXPIRY_SECONDS, LossRecord
 
 _log = Logger("outbox.relay")
@@ -46,7 +45,7 @@ class LossTracker:
         self._context = context
         self._streams = streams
         self._epochs = epochs
-        self._records = capabilities_of(context.transport).losses
+        self._records = context.capabilities.losses
         self._loss: LossRecord | None = None  # the latest loss; `_pending` replaces its attribute of that name
         self._stored: LossRecord | None = None  # as last read from Redis or written there
         self._pending: dict[str, int] = {}  # `LossRecord.pending`, by local stream name

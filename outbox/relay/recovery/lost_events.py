@@ -17,7 +17,6 @@ from outbox.store import Batch, Connection, read_only_transaction
 from outbox.store.windows import BEGINNING
 from outbox.telemetry import EventsLost
 from outbox.transport import Marker, batch_number, is_queue
-from outbox.transport.capabilities import capabilities_of
 from outbox.transport.stream.lookup import id_of, label_of
 from outbox.transport.stream.replies import entry_order
 
@@ -55,7 +54,7 @@ class LostEventFinder:
         self._context = context
         self._streams = streams
         self._failures = failures
-        self._lists = capabilities_of(context.transport).lost_entries
+        self._lists = context.capabilities.lost_entries
         self._reported: dict[str, Marker] = {}
         self._scan_timed_out = False  # the outbox is too large to scan
 

@@ -15,7 +15,6 @@ from outbox.relay.epochs import EpochTracker
 from outbox.relay.failures import StreamFailures
 from outbox.relay.streams import Streams, is_other_outbox
 from outbox.transport import streams_of, topic_of
-from outbox.transport.capabilities import capabilities_of
 from outbox.transport.naming import first_streams
 from outbox.transport.types import or_raise
 
@@ -63,7 +62,7 @@ class TopicClaims:
 
     def _claim(self, lanes: list[str]) -> str | None:
         """Return the first lane that another outbox has claimed meanwhile. The order makes one of two rivals win."""
-        channel = capabilities_of(self._context.transport).snapshots
+        channel = self._context.capabilities.snapshots
         for lane in lanes:
             if channel and not channel.claim(lane, self._epochs.identity):
                 return lane

@@ -17,7 +17,6 @@ from outbox.scheduler import Timer
 from outbox.store.snapshots import Snapshots
 from outbox.telemetry.repeats import Throttle
 from outbox.text.formatting import one_line
-from outbox.transport.capabilities import capabilities_of
 from outbox.transport.redis.outboxes import OutboxRegistry, Recording
 
 _log = Logger("outbox.relay")
@@ -64,7 +63,7 @@ class Describer:
         if not self._timer.is_due():
             return
         self._timer.reset(_READ_SECONDS, _RESTING_READ_SECONDS)
-        capabilities = capabilities_of(self._context.transport)
+        capabilities = self._context.capabilities
         try:
             connection = self._context.connect()
             recordings, has_snapshots = self._snapshots.describe(

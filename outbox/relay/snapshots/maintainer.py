@@ -21,7 +21,6 @@ from outbox.store import Connection
 from outbox.store.recording_maintenance import Condition, RecordingMaintenance
 from outbox.telemetry.repeats import Throttle
 from outbox.text.exceptions import SafeError
-from outbox.transport.capabilities import capabilities_of
 from outbox.transport.readers import readers_by_topic
 
 _log = Logger("outbox.relay")
@@ -88,7 +87,7 @@ class Maintainer:
 
     def _clear_reports(self, conditions: Mapping[str, Condition]) -> None:
         changes = {topic: each.reported_change for topic, each in conditions.items() if each.reported_change}
-        reports = capabilities_of(self._context.transport).reports
+        reports = self._context.capabilities.reports
         if not (changes and reports):
             return
         try:

@@ -15,7 +15,6 @@ from outbox.store import Batch, Connection
 from outbox.store.snapshots import Snapshots
 from outbox.store.windows import INITIAL_WINDOW, Window
 from outbox.transport import StreamState, streams_of
-from outbox.transport.capabilities import capabilities_of
 
 #: The most events, of any topic, that one request may scan. Publishing waits meanwhile, for less than a time slice.
 _SCANNED_EVENTS: Final = 250_000
@@ -58,7 +57,7 @@ class PendingEvents:
 
     def _first_of_topic(self, connection: Connection, consumer: str, streams: list[str]) -> Batch | None:
         """Return the first batch that the group has not acknowledged in every lane, if there is one."""
-        look = capabilities_of(self._context.transport).look
+        look = self._context.capabilities.look
         if look is None:
             raise _Unproven
         batches = []

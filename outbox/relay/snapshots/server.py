@@ -21,7 +21,6 @@ from outbox.store import Connection
 from outbox.store.recorded_tables import RecordedTable, open_writers
 from outbox.store.snapshots import Snapshots, Unreadable
 from outbox.text.exceptions import SafeError
-from outbox.transport.capabilities import capabilities_of
 from outbox.transport.redis.snapshots import SnapshotPage, SnapshotReply, SnapshotRequest
 
 
@@ -52,7 +51,7 @@ class SnapshotServer:
         self._plans: dict[str, _Plan] = {}  # by topic
 
     def serve(self, consumer: str, topic: str, request: SnapshotRequest) -> None:
-        channel = capabilities_of(self._context.transport).snapshots
+        channel = self._context.capabilities.snapshots
         if channel is None:
             return
         try:
