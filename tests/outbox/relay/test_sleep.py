@@ -366,7 +366,7 @@ def test_backlog_releases_the_lock_before_its_first_seal(harness: RelayHarness) 
 def test_window_that_is_older_than_the_lock_does_not_allow_a_sleep(harness: RelayHarness) -> None:
     relay = locked(harness, batch_rows=10)
     harness.fill(15)
-    relay._publisher.publish(relay._sealer.seal(1), Counts())  # as when the time slice ends
+    relay._publisher.publish(relay._sealer.seal(1))  # as when the time slice ends
     harness.write()
     relay._sleep(Pause(0, 0))
     assert relay.run_once().sealed == 5
