@@ -20,7 +20,7 @@ from consumer.ledger import Ledger, Operations, Selection
 from consumer.operations import dead_letters
 from consumer.processing import durability
 from consumer.settings import ConsumerSettings
-from consumer.worker import loop, maintenance
+from consumer.worker import maintenance, periodic
 from consumer.worker.fetching import fetcher, reclaim, retries
 from consumer.worker.running import calls, serial
 from outbox import scheduler
@@ -74,7 +74,7 @@ class ConsumerMachine(FaultMachine):
         for module in (scheduler, calls, fetcher, maintenance, reclaim, retries, serial):
             self._stack.enter_context(mock.patch.object(module, "clock", self.clock))
         # With the default intervals, maintenance would run at almost every step.
-        self._stack.enter_context(mock.patch.object(loop, "INTERVAL_SECONDS", 3600.0))
+        self._stack.enter_context(mock.patch.object(periodic, "INTERVAL_SECONDS", 3600.0))
         self._stack.enter_context(mock.patch.object(durability, "_FLUSH_SECONDS", math.inf))
         self.sandbox.begin()
         self.db = self.sandbox.connect()
