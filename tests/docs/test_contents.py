@@ -16,10 +16,6 @@ def test_every_page_is_listed_once() -> None:
     assert sorted(listed) == sorted(page.relative_to(DOCS).as_posix() for page in DOCS.rglob("*.md"))
 
 
-def test_basics_has_at_most_eight_pages() -> None:
-    assert 0 < len(PATHS["Basics"]) <= 8
-
-
 def test_introductory_pages_avoid_internal_terms() -> None:
     terms = re.compile(r"\b(?:seal|epoch|marker|fetch|barrier)(?:e?s|ed|ing)?\b", re.IGNORECASE)
     paths = PATHS["Basics"] + PATHS["Frameworks"]

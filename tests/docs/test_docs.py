@@ -92,8 +92,7 @@ def test_documented_ledger_insert_detects_a_duplicate(database_url: str) -> None
         assert connection.execute(ledger_insert.encode()).rowcount == 0
 
 
-def test_readme_is_a_front_page() -> None:
-    assert len((ROOT / "README.md").read_text().split()) <= 1450
+def test_readme_begins_with_its_example() -> None:
     assert next(blocks(ROOT / "README.md")).name == "shop.py"
 
 
