@@ -14,7 +14,7 @@ from outbox.relay.context import EVENT_OVERHEAD_BYTES, RelayContext
 from outbox.relay.epochs import EpochTracker
 from outbox.relay.sleep import Sleeper
 from outbox.store import KEY, POSITION, TOPIC, Batch, Connection, Row, Store, StreamPart
-from outbox.store.windows import INITIAL_WINDOW, Page
+from outbox.store.windows import INITIAL_WINDOW, NextBatch, Page
 from outbox.telemetry import Sealed
 from outbox.transport import stream_of, topic_of
 
@@ -84,20 +84,30 @@ class Sealer:
             # The previous batch ended exactly at the end of the window.
             self.window = replace(self.window, prev=self.window.snap, open=False)
         started = clock.monotonic()
-        poll = windows.poll(connection, self.window, max_rows, max_bytes, self._sleeper.wants_queue_length)
+        count_queue = self._sleeper.wants_queue_length
+        poll = windows.poll(connection, self.window, max_rows, max_bytes, count_queue, self._seal_with_poll())
         self.window = poll.window
         if poll.queued_commits is not None:
             self._sleeper.record_queue_length(poll.queued_commits, clock.monotonic() - started)
         if poll.has_synchronous_standby or not poll.done:
             self._sleeper.release()
-        return Page(poll.rows, poll.done)
+        return Page(poll.rows, poll.done, poll.token)
+
+    def _seal_with_poll(self) -> NextBatch | None:
+        """Return the batch that the next poll may seal, which saves a round trip.
+
+        Other polls usually find nothing, so they remain read-only. Only the relay can compute an event's lane.
+        """
+        if not self._sleeper.expects_events or self._context.settings.lanes:
+            return None
+        return NextBatch(self.seq + 1, self._epochs.current)
 
     def _seal_next(self) -> EncodedBatch | None:
         """Read the next page of the outbox and seal it; None if nothing is new."""
         connection = self._context.connect()
         settings = self._context.settings
         started = clock.monotonic()
-        rows, done = self._read_page(connection)
+        rows, done, token = self._read_page(connection)
         if not rows:
             return None
         window = self.window
@@ -112,7 +122,7 @@ class Sealer:
         self._batch_rows = max(settings.batch_rows, min(scaled_rows, _MAX_BATCH_ROWS))
         batch = Batch(
             seq=self.seq + 1,
-            token="",
+            token=token,
             epoch=self._epochs.current,
             prev=window.prev,
             snap=window.snap,
@@ -121,7 +131,8 @@ class Sealer:
             done=done,
             events=len(rows),
         )
-        batch = self._context.store.batches.seal(connection, batch, parts)
+        if not token:
+            batch = self._context.store.batches.seal(connection, batch, parts)
         self.seal_seconds = clock.monotonic() - started
         self.seq = batch.seq
         self.window = batch.rest

@@ -163,9 +163,14 @@ class Sleeper:
         return self._is_locked and self._connection is not None and not self._connection.closed
 
     @property
+    def expects_events(self) -> bool:
+        """Whether a commit ended the last sleep."""
+        return self.has_lock and self._has_traffic
+
+    @property
     def wants_queue_length(self) -> bool:
         """Whether the next poll should count the commits that wait for NOTIFY's lock."""
-        return self.has_lock and self._has_traffic and self._queue_check.is_due()
+        return self.expects_events and self._queue_check.is_due()
 
     def record_queue_length(self, commits: int, poll_seconds: float) -> None:
         """Plan the next count, and stop asking for notifications for a while if the commits queue."""

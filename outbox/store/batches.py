@@ -3,7 +3,8 @@
 Invariants:
 
 * ``outbox_batch.seq`` is unique and has no gaps. If two relays seal the same number, one fails.
-* A batch and its per-stream counts are inserted by one statement and never updated.
+* A batch and its per-stream counts are inserted by one statement and never updated. For a small window, that can be
+  `outbox.store.windows.WindowQueries.poll`.
 * A restored database may reuse a batch number. The token distinguishes the two batches.
 """
 

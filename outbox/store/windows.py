@@ -15,10 +15,13 @@ Invariants:
 from __future__ import annotations
 
 from dataclasses import dataclass
-from functools import partial
+from functools import cache, partial
 from operator import itemgetter
 from typing import Final, NamedTuple
 
+import psycopg
+
+from outbox.errors import AlreadySealed
 from outbox.store.statements import DATA, POSITION, Connection, Queries, Row, fetch_rows
 from outbox.store.wakeups import QUEUED_COMMITS
 
@@ -26,6 +29,36 @@ from outbox.store.wakeups import QUEUED_COMMITS
 _SMALL_WINDOW: Final = 20
 #: A snapshot in which nothing is visible.
 BEGINNING: Final = "1:1:"
+
+#: `WindowQueries.poll`. The payloads that exceed their share of the byte limit are left out.
+_POLL: Final = """
+    WITH fresh AS MATERIALIZED (
+        (SELECT * FROM {outbox}
+         WHERE xid >= pg_snapshot_xmax(%(prev)s::pg_snapshot) AND xid < pg_snapshot_xmax(pg_current_snapshot())
+         LIMIT %(small)s + 1)
+        UNION ALL
+        (SELECT * FROM {outbox} WHERE {committed_late} LIMIT %(small)s + 1)
+    ){seal}
+    SELECT page.*, pg_current_snapshot()::text, current_setting('synchronous_standby_names') <> '', {queued}, {token}
+    FROM (SELECT) AS always
+         LEFT JOIN (SELECT CASE WHEN octet_length(data) <= %(share)s THEN data END, {row} FROM fresh) page ON true
+    WHERE {fence}
+"""
+#: Inserts what `BatchQueries.seal` would, if the poll returns its whole window with every payload. With a synchronous
+#: standby, the relay must release the wake-up lock before it seals.
+_SEAL: Final = """, sealed AS (
+        INSERT INTO {outbox_batch} (seq, epoch, prev, snap, after, last, done, events, sealed_by)
+        SELECT %(seq)s::bigint, %(epoch)s::int, %(prev)s::pg_snapshot, pg_current_snapshot(), min(position) - 1,
+               max(position), true, count(*), pg_current_xact_id()
+        FROM fresh
+        HAVING count(*) BETWEEN 1 AND %(small)s AND every((octet_length(data) <= %(share)s) IS TRUE)
+            AND current_setting('synchronous_standby_names') = ''
+            AND (SELECT coalesce(max(seq), 0) FROM {outbox_batch}) + 1 = %(seq)s::bigint AND {fence}
+        RETURNING seq, token
+    ), parts AS (
+        INSERT INTO {outbox_stream} (stream, seq, lanes, events)
+        SELECT topic, seq, 1, count(*) FROM fresh, sealed GROUP BY topic, seq
+    )"""
 
 
 @dataclass(frozen=True, slots=True)
@@ -67,11 +100,19 @@ class Batch:
         return Window(prev=self.prev, snap=self.snap, after=self.last, open=True)
 
 
+class NextBatch(NamedTuple):
+    """The number and epoch of the batch that a poll may seal."""
+
+    seq: int
+    epoch: int
+
+
 class Page(NamedTuple):
-    """Consecutive rows of a window; `done` if they are its last."""
+    """Consecutive rows of a window; `done` if they are its last. They have a `token` if they are already sealed."""
 
     rows: list[Row]
     done: bool
+    token: str = ""
 
 
 class Tail(NamedTuple):
@@ -89,6 +130,7 @@ class Poll:
         has_synchronous_standby: ``synchronous_standby_names`` is set. `outbox.store.wakeups` needs this before every
             seal, and reading it here saves a round trip.
         queued_commits: The commits that wait for NOTIFY's lock, if they were counted. That saves a round trip too.
+        token: The token of the batch, if the poll has sealed the rows.
     """
 
     window: Window
@@ -96,10 +138,11 @@ class Poll:
     done: bool
     has_synchronous_standby: bool
     queued_commits: int | None = None
+    token: str = ""
 
 
 class WindowQueries(Queries):
-    """The relay's reads of outbox rows."""
+    """The relay's reads of outbox rows. Only `poll` can also write."""
 
     def force_generic_plans(self, connection: Connection) -> None:
         """Force generic plans, because planning over partitions takes three times as long as execution.
@@ -136,29 +179,32 @@ class WindowQueries(Queries):
         return Window(prev=window.prev, snap=snap, after=low - 1, open=True)
 
     def poll(
-        self, connection: Connection, window: Window, max_rows: int, max_bytes: int, count_queue: bool = False
+        self,
+        connection: Connection,
+        window: Window,
+        max_rows: int,
+        max_bytes: int,
+        count_queue: bool = False,
+        seal_as: NextBatch | None = None,
     ) -> Poll:
-        """Combine `advance` and the first `page`. A small window takes a single statement, which reduces latency."""
-        small_rows = min(_SMALL_WINDOW, max_rows)
-        statement = """
-            WITH fresh AS MATERIALIZED (
-                (SELECT * FROM {outbox}
-                 WHERE xid >= pg_snapshot_xmax(%(prev)s::pg_snapshot) AND xid < pg_snapshot_xmax(pg_current_snapshot())
-                 LIMIT %(small)s + 1)
-                UNION ALL
-                (SELECT * FROM {outbox} WHERE {committed_late} LIMIT %(small)s + 1)
-            )
-            SELECT page.*, pg_current_snapshot()::text, current_setting('synchronous_standby_names') <> '', {queued}
-            FROM (SELECT) AS always
-                 LEFT JOIN (SELECT CASE WHEN octet_length(data) <= %(share)s THEN data END, {row} FROM fresh) page
-                 ON true
-            WHERE {fence}
+        """Combine `advance` and the first `page`. A small window takes a single statement, which reduces latency.
+
+        Args:
+            seal_as: Let that statement also seal a small window, if it can. No topic may have lanes.
+
+        Raises:
+            AlreadySealed: Another relay has sealed that batch during the statement.
         """
-        # Two statements, because PostgreSQL also checks the privilege for a function that it does not call.
-        statement = statement.replace("{queued}", QUEUED_COMMITS if count_queue else "NULL")
-        parameters = {"prev": window.prev, "small": _SMALL_WINDOW, "share": max_bytes // small_rows}
-        fresh = fetch_rows(connection, self._sql(statement), parameters)
-        snap, has_standby, queued = fresh[0][-3:]
+        small_rows = min(_SMALL_WINDOW, max_rows)
+        parameters = {"prev": window.prev, "small": small_rows, "share": max_bytes // small_rows}
+        if seal_as:
+            parameters |= seal_as._asdict()
+        statement = _poll_statement(counts_queue=count_queue, seals=seal_as is not None)
+        try:
+            fresh = fetch_rows(connection, self._sql(statement), parameters)
+        except psycopg.errors.UniqueViolation as error:
+            raise AlreadySealed("the next batch was already sealed by another relay") from error
+        snap, has_standby, queued, token = fresh[0][-4:]
         result = partial(Poll, has_synchronous_standby=has_standby, queued_commits=queued)
         if fresh[0][POSITION] is None:
             closed = Window(prev=snap, snap=snap, after=window.after, open=False)
@@ -166,7 +212,7 @@ class WindowQueries(Queries):
         if len(fresh) <= small_rows and _have_payloads(fresh):
             fresh.sort(key=itemgetter(POSITION))
             small = Window(prev=window.prev, snap=snap, after=fresh[0][POSITION] - 1, open=True)
-            return result(small, rows=fresh, done=True)
+            return result(small, rows=fresh, done=True, token=token or "")
         large = self.advance(connection, window)
         page = self.page(connection, large, max_rows, max_bytes)
         return result(large, rows=page.rows, done=page.done)
@@ -265,6 +311,14 @@ class WindowQueries(Queries):
         if scanned > limit:
             return None
         return Tail(sealed, lowest_version)
+
+
+@cache
+def _poll_statement(*, counts_queue: bool, seals: bool) -> str:
+    """Leave out the unused parts, because PostgreSQL checks their privileges and would log an empty INSERT too."""
+    statement = _POLL.replace("{queued}", QUEUED_COMMITS if counts_queue else "NULL")
+    statement = statement.replace("{seal}", _SEAL if seals else "")
+    return statement.replace("{token}", "(SELECT token::text FROM sealed)" if seals else "NULL")
 
 
 def _have_payloads(rows: list[Row]) -> bool:

@@ -286,7 +286,7 @@ def polls_by_last_position() -> None:
         row = connection.execute("SELECT pg_current_snapshot()::text, max(position) FROM public.outbox").fetchone()
         return Window(BEGINNING, row[0], window.after, open=(row[1] or 0) > window.after)
 
-    def poll(self: WindowQueries, connection: Any, window: Window, max_rows: int, max_bytes: int, *_: bool) -> Poll:
+    def poll(self: WindowQueries, connection: Any, window: Window, max_rows: int, max_bytes: int, *_: Any) -> Poll:
         window = advance(self, connection, window)
         if not window.open:
             return Poll(window, rows=[], done=True, has_synchronous_standby=False)
@@ -326,6 +326,7 @@ def publishes_before_it_seals() -> None:
         self._context.connect().execute("COMMIT")
 
     _patch(BatchQueries, "seal", seal_uncommitted)
+    _patch(sealer.Sealer, "_seal_with_poll", lambda _: None)
     _patch(Publisher, "publish", publish_and_commit)
     _patch(loop, "_SEAL_AHEAD", 0)  # the sealing thread would join the open transaction
 

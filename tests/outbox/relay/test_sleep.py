@@ -599,8 +599,9 @@ def test_producers_do_not_notify_once_a_synchronous_standby_is_named(
 
 
 @pytest.mark.long
+@pytest.mark.parametrize("is_notified", [False, True])
 def test_relay_waits_for_a_synchronous_standby_only_without_the_lock(
-    own_postgres: Callable[..., PostgresServer], redis_url: str, prefix: str
+    own_postgres: Callable[..., PostgresServer], redis_url: str, prefix: str, is_notified: bool
 ) -> None:
     url = own_postgres(settings={"synchronous_commit": "on"}).url
     schemas.upgrade(url, "outbox")
@@ -612,6 +613,8 @@ def test_relay_waits_for_a_synchronous_standby_only_without_the_lock(
         try:
             pool.submit(connection.execute, "CREATE TABLE written_before_the_next_poll ()").result(20)
             harness.write()
+            if is_notified:
+                relay._sleep(Pause(0, 30))
             iteration = pool.submit(relay.run_once)
             eventually(lambda: harness.one("SELECT true FROM pg_stat_activity WHERE wait_event = 'SyncRep'"), 20)
             assert not harness.one(HOLDERS)

@@ -8,7 +8,7 @@ import pytest
 
 from outbox.store import Store
 from outbox.store.batches import StreamPart
-from outbox.store.windows import Batch, Window
+from outbox.store.windows import Batch, NextBatch, Window
 from tests.support.reads import count_reads, disable_autovacuum
 from tests.support.relay_harness import TOPIC, RelayHarness
 
@@ -47,6 +47,7 @@ def test_no_statement_scans_the_published_events(harness: RelayHarness, statisti
     batch = Batch(ROWS + 1, "", 1, window.prev, window.snap, window.after, ROWS + 3, done=True, events=3)
     calls: dict[str, Callable[[], object]] = {
         "poll": lambda: store.windows.poll(connection, closed, 500, 1 << 20),
+        "poll and seal": lambda: store.windows.poll(connection, closed, 500, 1 << 20, seal_as=NextBatch(ROWS + 1, 1)),
         "advance": lambda: store.windows.advance(connection, closed),
         "page": lambda: store.windows.page(connection, window, 500, 1 << 20),
         "page of large events": lambda: store.windows.page(connection, window, 500, 1),

@@ -30,7 +30,7 @@ class Reader:
         pages = []
         while True:
             if self.window.open:
-                rows, done = self.store.windows.page(self.connection, self.window, self.rows, self.size_bytes)
+                rows, done, _ = self.store.windows.page(self.connection, self.window, self.rows, self.size_bytes)
             else:
                 poll = self.store.windows.poll(self.connection, self.window, self.rows, self.size_bytes)
                 self.window = poll.window

@@ -28,7 +28,7 @@ def delivered(url: str, events: list[Event], time_zone: str = "UTC") -> list[Env
     store = Store()
     with connect(url, "test", autocommit=True, options=f"-c TimeZone={time_zone}") as connection:
         window = store.windows.advance(connection, Window(BEGINNING, BEGINNING, 0, open=False))
-        rows, done = store.windows.page(connection, window, 1000, 1 << 30)
+        rows, done, _ = store.windows.page(connection, window, 1000, 1 << 30)
     assert done
     transport = MemoryTransport()
     for n, row in enumerate(rows):

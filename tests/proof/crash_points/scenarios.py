@@ -73,6 +73,14 @@ SCENARIOS = {
             short=True,
         ),
         Scenario(
+            "notified",
+            "the same after a notification, when one statement reads and seals them",
+            steps.publish_after_notification,
+            lambda world: len(world.entries()) == 7,
+            steps.with_recorded_events,
+            short=True,
+        ),
+        Scenario(
             "batches",
             "a relay seals and publishes several batches",
             steps.publish_small_batches,

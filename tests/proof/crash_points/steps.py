@@ -7,6 +7,7 @@ import time
 from collections.abc import Callable
 from contextlib import suppress
 from datetime import timedelta
+from unittest import mock
 
 import psycopg
 from sqlalchemy.orm import Session
@@ -16,6 +17,7 @@ from consumer.ledger import Operations, Selection
 from consumer.operations.dead_letters import choose, requeue
 from consumer.worker.shared_state import crash_records
 from outbox.envelope import QUEUE_PREFIX
+from outbox.relay.sleep import Sleeper
 from outbox.transport import Router
 from tests.proof.crash_points.handlers import QUEUE, TOPIC, batched_ledger, credit, job_consumer, limit, ordered_ledger
 from tests.proof.crash_points.world import World
@@ -59,6 +61,12 @@ def with_four_published_events(world: World) -> None:
 def consume_singly(world: World) -> None:
     """Three events share a delayed acknowledgement, and the stop acknowledges the fourth."""
     world.consume_singly(delay_events=3)
+
+
+def publish_after_notification(world: World) -> None:
+    """A real notification would race with the relay's start, and so make the numbers of the points vary."""
+    with mock.patch.object(Sleeper, "expects_events", True):
+        world.relay()
 
 
 def publish_small_batches(world: World) -> None:

@@ -6,6 +6,7 @@ import threading
 from collections.abc import Callable
 from concurrent.futures import Executor, Future
 from typing import Any, Literal
+from unittest import mock
 
 from consumer import Consumer
 from consumer.settings import ConsumerSettings
@@ -144,7 +145,11 @@ class _InlineExecutor(Executor):
 
 
 class SteppedRelay(Stepped):
-    """A relay that can be suspended before sealing, before publishing, and before it receives the publish reply."""
+    """A relay that can be suspended before sealing, before publishing, and before it receives the publish reply.
+
+    It seals a small window with its poll, as after a notification, except in an iteration that is to be suspended
+    between the two.
+    """
 
     POINTS = ("before seal", "before publish", "after publish")
 
@@ -163,6 +168,9 @@ class SteppedRelay(Stepped):
             return seal(*arguments, **options)
 
         _replace(batches, "seal", stops)
+        sleeper = mock.Mock(wraps=self._relay._sleeper, wants_queue_length=False)
+        type(sleeper).expects_events = property(lambda _: self._stop_at != "before seal")
+        _replace(self._relay._sealer, "_sleeper", sleeper)
 
     def _run_once(self) -> Any:
         return self._relay.run_once()
