@@ -18,11 +18,11 @@ def test_example_project_passes(tmp_path: Path, postgres_url: str, redis_url: st
     assert files.keys() == {
         "myapp.py",
         "conftest.py",
-        *(f"test_{name}.py" for name in ("producer", "handlers", "end_to_end", "context", "engine")),
+        *(f"test_{name}.py" for name in ("producer", "tasks", "handlers", "end_to_end", "context", "engine")),
     }
     assert PAGE.count("```python") == len(files)
     status, output = run_pytest(tmp_path, files=files, DATABASE_URL=postgres_url, REDIS_URL=redis_url)
-    assert (status, "5 passed" in output) == (0, True), output
+    assert (status, "6 passed" in output) == (0, True), output
 
 
 _ASYNC_ENGINE = """
