@@ -32,6 +32,7 @@ import outbox.settings
 import outbox.tables
 from benchmarks.__main__ import SUITES
 from benchmarks.reporting import capacity, manual
+from docs.site import messages
 
 ROOT = Path(__file__).parents[2]
 PAGES = ROOT / "docs/reference"
@@ -68,8 +69,8 @@ def _table(kind: type[outbox.settings.Settings], rows: list[tuple[list[str], str
     for fields, comment in rows:
         meaning, _, default_text = re.fullmatch(r"(.*?)(?: ?\b(No d|D)efaults?:? ?(.*)\.)?", comment).groups()  # type: ignore[union-attr]
         defaults = " and ".join(_default(kind, field, default_text) for field in fields)
-        allowed = {_allowed(kind, field) for field in fields} - {""}
-        rule = f" Allowed: {' and '.join(sorted(allowed))}." if allowed else ""
+        allowed = dict.fromkeys(filter(None, (_allowed(kind, field) for field in fields)))
+        rule = f" Allowed: {'; and '.join(allowed)}." if allowed else ""
         names = "<br>".join(f"`{variable}`" for field in fields for variable in _variables(kind, field))
         yield f"| {names} | {defaults} | {_link_pages(meaning)}{rule} |"
 
@@ -95,20 +96,28 @@ def _default(kind: type[outbox.settings.Settings], field: str, default_text: str
 
 
 def _allowed(kind: type[outbox.settings.Settings], field: str) -> str:
-    """Describe the allowed range of a count or size. Those of durations and ports only catch mistakes."""
-    if field.endswith(("_seconds", "_days", "port")):
-        return ""
+    """Describe the allowed range of a number."""
     minimum = maximum = ""
     for rule in kind.model_fields[field].metadata:
         if isinstance(rule, annotated_types.Ge):
-            minimum = f"{rule.ge:g}" if isinstance(rule.ge, float) else f"{rule.ge}"
+            minimum = _number(rule.ge)
         elif isinstance(rule, annotated_types.Gt):
-            minimum = f"more than {rule.gt:g}"
+            minimum = f"more than {_number(rule.gt)}"
         elif isinstance(rule, annotated_types.Le):
-            maximum = f"{rule.le:g}" if isinstance(rule.le, float) else f"{rule.le}"
+            maximum = _number(rule.le)
+    return _range(minimum, maximum)
+
+
+def _number(value: Any) -> str:
+    return f"{value:.12g}"
+
+
+def _range(minimum: str, maximum: str) -> str:
     if minimum and maximum:
         return f"{minimum}, at most {maximum}" if " " in minimum else f"{minimum} to {maximum}"
-    return f"{minimum} or more" if minimum else ""
+    if maximum:
+        return f"at most {maximum}"
+    return f"{minimum} or more" if minimum and " " not in minimum else minimum
 
 
 def _format_duration(value: float, units: dict[str, int]) -> str:
@@ -121,15 +130,10 @@ def _format_duration(value: float, units: dict[str, int]) -> str:
 
 #: Options that mean the same in every command. Only the page's introduction describes them.
 COMMON_OPTIONS = {"--schema", "--json", "--yes", "--dry-run", "--log-level", "--log-format"}
-#: Commands whose options the page describes, because they are the filters that the guides link to.
-#: The other commands have a synopsis, and ``--help`` describes their options.
-DESCRIBED_COMMANDS = {"outbox replay", "consumer retry", "consumer jobs cancel"}
-#: The filters of `consumer retry`, which other synopses abbreviate.
-FILTERS = {"--id", "--reason", "--error", "--type", "--topic", "--key", "--since", "--until"}
 
 
 def commands(application: typer.Typer) -> Iterator[str]:
-    """Render each command's synopsis and summary."""
+    """Render each command's synopsis, help and parameters."""
     outbox.cli.commands.unwrap_help(application)
     yield from _command(typer.main.get_command(application), str(application.info.name))
 
@@ -140,22 +144,30 @@ def _command(command: Any, name: str) -> Iterator[str]:
         for each, inner in group.items():
             yield from _command(inner, f"{name} {each}")
         return
-    shown = [param for param in command.params if not param.hidden and param.opts[0] not in COMMON_OPTIONS]
-    arguments = [param for param in shown if param.param_type_name == "argument"]
-    options = [param for param in shown if param not in arguments]
-    usage = [_argument(param) for param in arguments]
-    if name not in DESCRIBED_COMMANDS:
-        if {param.opts[0] for param in options} >= FILTERS:
-            usage.append("[FILTER…]")
-            options = [param for param in options if param.opts[0] not in FILTERS]
-        usage += [f"[{_option(param)}]" for param in options]
+    shown = [param for param in command.params if not param.hidden]
+    usage = [_argument(param) for param in shown if _is_argument(param)]
+    described = [param for param in shown if param.opts[0] not in COMMON_OPTIONS]
+    common = [f"`{param.opts[0]}`" for param in shown if param not in described]
     yield f"\n### {name}\n"
-    if usage:
-        yield f"`{name} {' '.join(usage)}`\n"
-    yield _markdown(command.help.partition("\n\n")[0])  # the guides and --help have the details
-    if name in DESCRIBED_COMMANDS:
+    yield f"`{' '.join([name, *usage, '[OPTIONS]'])}`\n"
+    yield from (f"{_help_paragraph(paragraph)}\n" for paragraph in command.help.split("\n\n"))
+    if described:
+        yield "| Argument or option | Meaning |\n|---|---|"
+        yield from map(_parameter, described)
         yield ""
-        yield from map(_described_option, options)
+    if common:
+        yield f"Common options: {', '.join(common)}."
+
+
+def _is_argument(param: Any) -> bool:
+    return bool(param.param_type_name == "argument")
+
+
+def _help_paragraph(text: str) -> str:
+    """Convert a paragraph of a command's help, and format the command that ends an example as code."""
+    if example := re.fullmatch(r"Example: ([^`]*: )?([^`]+)", " ".join(text.split())):
+        return f"Example: {example[1] or ''}`{example[2]}`"
+    return _prose(text).replace("\\|", "|")
 
 
 def _argument(param: Any) -> str:
@@ -164,15 +176,58 @@ def _argument(param: Any) -> str:
 
 
 def _option(param: Any) -> str:
+    names = ", ".join([*param.opts, *param.secondary_opts])
     if param.is_flag:
-        return str(param.opts[0])
-    return f"{param.opts[0]} {param.metavar or param.name.rpartition('_')[2].upper()}"
+        return names
+    return f"{names} {param.metavar or param.name.rpartition('_')[2].upper()}"
 
 
-def _described_option(param: Any) -> str:
+def _parameter(param: Any) -> str:
+    assert param.help, f"{param.opts[0]} has no help"
+    sentences = [_prose(param.help)]
     default = param.default
-    shown = "" if default is None or default is False or callable(default) else f" Default: `{default}`."
-    return f"* `{_option(param)}`: {_markdown(param.help)}{shown}"
+    if isinstance(default, str | int | float) and not isinstance(default, bool) and default != "":
+        sentences.append(f"Default: `{default if isinstance(default, str) else _number(default)}`.")
+    if allowed := _range(_bound(param, "min"), _bound(param, "max")):
+        sentences.append(f"Allowed: {allowed}.")
+    name = _argument(param).strip("[]") if _is_argument(param) else _option(param)
+    return f"| `{name}` | {' '.join(sentences)} |"
+
+
+def _bound(param: Any, name: str) -> str:
+    value = getattr(getattr(param, "type", param), name, None)  # older versions of Typer keep it in Click's type
+    return "" if value is None else _number(value)
+
+
+# --- findings and log records --------------------------------------------------------------------------------------
+
+
+def findings() -> Iterator[str]:
+    """Render each code of the doctors with its messages and remedies. One that can fail omits its passing messages."""
+    for code, found in _by_name(messages.findings()).items():
+        problems = [each for each in found if each.level != "ok"] or found
+        yield f"\n### {code}\n"
+        for each in problems:
+            text = _prose(each.text) or "(the message gives the cause)"
+            remedy = f"<br>*Remedy:* {_prose(each.remedy)}" if each.remedy else ""
+            yield f"* **{each.level.capitalize()}:** {text}{remedy}"
+
+
+def log_actions() -> Iterator[str]:
+    """Render each log action with its levels and messages."""
+    yield "| Action | Level | Messages |\n|---|---|---|"
+    for action, found in _by_name(messages.records()).items():
+        levels = [level for level in messages.LEVELS if any(each.level == level for each in found)]
+        texts = dict.fromkeys(_prose(each.text) for each in found if each.text)
+        shown = "<br>".join(texts) or "See [below](#actions-with-varying-messages)."
+        yield f"| `{action}` | {', '.join(levels) or 'varies'} | {shown} |"
+
+
+def _by_name(found: list[messages.Message]) -> dict[str, list[messages.Message]]:
+    groups: dict[str, list[messages.Message]] = {}
+    for each in sorted(dict.fromkeys(found), key=lambda each: each.name):
+        groups.setdefault(each.name, []).append(each)
+    return groups
 
 
 # --- tables, errors, wire, API -------------------------------------------------------------------------------------
@@ -340,6 +395,13 @@ def _markdown(text: str | None) -> str:
     return _link_pages("\n\n".join(paragraphs)).replace("|", "\\|")
 
 
+def _prose(text: str) -> str:
+    """Convert terminal text, in which only backticks are markup."""
+    parts = re.split(r"(`[^`]*`)", " ".join(text.split()).replace("``", "`"))
+    parts[::2] = [re.sub(r"[*\[]|(?<!\w)_", r"\\\g<0>", part).replace("<", "&lt;") for part in parts[::2]]
+    return _markdown("".join(parts))
+
+
 def _link_pages(text: str) -> str:
     """Convert paths such as docs/glossary.md#heading to links titled after the page or heading."""
 
@@ -373,6 +435,8 @@ PARTS: dict[str, Callable[[], Iterator[str]]] = {
     "commands-consumer": lambda: commands(consumer.cli.app),
     "tables-outbox": lambda: tables(outbox.tables),
     "tables-consumer": lambda: tables(consumer.tables),
+    "findings": findings,
+    "log-actions": log_actions,
     "errors": errors,
     "wire": wire,
     "metrics-relay": lambda: metrics("relay"),
