@@ -412,11 +412,7 @@ def _link_pages(text: str) -> str:
         title = next(
             (each for each in headings if re.sub(r"[^\w -]", "", each).lower().replace(" ", "-") == anchor), headings[0]
         )
-        target = (
-            ""
-            if page.parent == PAGES and anchor and page.name == "settings.md"
-            else f"../{page.relative_to(ROOT / 'docs')}"
-        )
+        target = page.name if page.parent == PAGES else f"../{page.relative_to(ROOT / 'docs')}"
         return f"[{title}]({target}{found[2] or ''})"
 
     return re.sub(r"\b(docs/[\w/-]+\.md)(#[\w-]+)?", link, text)

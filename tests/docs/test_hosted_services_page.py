@@ -117,4 +117,4 @@ def test_findings_exist() -> None:
     reference = (ROOT / "docs/reference/doctor.md").read_text()
     codes = re.findall(r"`((?:redis|database)-[a-z]+)`", (ROOT / PAGE).read_text())
     assert codes
-    assert [code for code in codes if f"`{code}`" not in reference] == []
+    assert [code for code in codes if f"### {code}\n" not in reference] == []
