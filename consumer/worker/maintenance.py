@@ -23,6 +23,7 @@ from outbox.errors import DatabaseUnavailable, SettingsError, TransportError
 from outbox.loggers import Logger
 from outbox.postgres import poolers
 from outbox.text.formatting import one_line
+from outbox.transport.shared_reads import find_empty
 
 _log = Logger("consumer.worker")
 
@@ -68,7 +69,10 @@ class Maintenance:
 
     def trim_replay_streams(self) -> None:
         """Trim this consumer's replay streams, which no relay trims."""
-        for stream in self._subscription.replay_streams.values():
+        streams = set(self._subscription.replay_streams.values())
+        with contextlib.suppress(TransportError):
+            streams -= find_empty(self._transport, list(streams))
+        for stream in streams:
             with contextlib.suppress(TransportError):
                 self._transport.inspect(stream, keep_seconds=_REPLAY_KEEP_SECONDS)
 

@@ -72,6 +72,19 @@ def find_unclaimable(transport: Transport, group: str, streams: Sequence[str], i
     return {stream for stream, reply in zip(streams, replies, strict=True) if reply == []}
 
 
+def find_empty(transport: Transport, streams: Sequence[str]) -> set[str]:
+    """Return streams that have no entries, so that `Transport.inspect` would trim nothing. Pass no queues.
+
+    Raises:
+        TransportUnavailable: No server is available.
+    """
+    router = _unmodified(transport)
+    if router is None or not streams:
+        return set()
+    replies = router.streams.servers.run(list(map(router.streams.first_entry_call, streams)))
+    return {stream for stream, reply in zip(streams, replies, strict=True) if reply == []}
+
+
 def _unmodified(transport: Transport) -> Router | None:
     """Return the transport unless the application has wrapped, subclassed or patched it, since its code must run."""
     if type(transport) is not Router:

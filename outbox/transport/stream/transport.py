@@ -80,6 +80,11 @@ class StreamTransport(RelayedTransport):
         (reply,) = self._script(_INSPECT, [(stream, arguments)])
         return parse_stream_state(*or_raise(reply))
 
+    def first_entry_call(self, stream: str) -> Call:
+        """Return a call whose reply is empty if the stream has no entries."""
+        key = self._key(stream)
+        return key, (b"XRANGE", key, "-", "+", b"COUNT", 1)
+
     def _discard_unread(self, stream: str, marker: Marker) -> int:
         (reply,) = self._script(_DISCARD, [(stream, (marker,))])
         return int(or_raise(reply))
