@@ -19,6 +19,7 @@ import msgspec
 from outbox.envelope import is_queue
 from outbox.errors import TransportError
 from outbox.transport.naming import CONSUMER_NAME, replay_stream_of, unqualified
+from outbox.transport.redis.rare_keys import RareKeys
 from outbox.transport.redis.replies import decode_message, hash_items
 from outbox.transport.redis.servers import Call, Servers, run_command
 from outbox.transport.redis.snapshots import SNAPSHOT_SUFFIX, SnapshotRequest
@@ -94,7 +95,9 @@ class BackfillChannel:
     """Stores requests and replies. Malformed ones are ignored. Every method may raise `TransportError`."""
 
     def __init__(self, servers: Servers, key_of: Callable[[str], str]) -> None:
-        self._servers, self._key_of = servers, key_of
+        self._servers = servers
+        self._key_of = key_of
+        self._requests = RareKeys(servers)
 
     # --- the consumer's side ---
 
@@ -114,8 +117,8 @@ class BackfillChannel:
     # --- the relay's side ---
 
     def requests(self, streams: Sequence[str]) -> dict[tuple[str, str], BackfillRequest | SnapshotRequest]:
-        """Return the requests by field and stream, in one round trip. Unreadable streams are omitted."""
-        replies = self._servers.run(self.request_calls(streams)) if streams else []
+        """Return the requests by field and stream. Unreadable streams are omitted."""
+        replies = self._requests.read(self.request_calls(streams))
         found: dict[tuple[str, str], BackfillRequest | SnapshotRequest] = {}
         for stream, reply in zip(streams, replies, strict=True):
             if isinstance(reply, TransportError):

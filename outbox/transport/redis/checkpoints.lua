@@ -1,6 +1,7 @@
--- Read or write a consumer group's checkpoints for one stream. See checkpoints.py.
+-- Read or write a consumer group's checkpoints. 'read' and 'rest' accept the keys of several streams.
+-- See checkpoints.py.
 --
--- KEYS[1]  hash   {stream}:checkpoints:GROUP
+-- KEYS     hash   {stream}:checkpoints:GROUP
 --            (writer UUID)  seq:joined:seen, with times in Unix milliseconds by this server's clock
 --            verified       run_id of the server on which a worker last compared the hash with its database
 --            changed        when a worker last joined, acknowledged, ran a slow handler, left or was refused
@@ -8,13 +9,13 @@
 --            start          a copy of the start time of a consumer with start="latest"
 -- ARGV[1]  'read', 'save', 'touch', 'leave' or 'rest'
 --
--- 'read'   Returns {time, run_id, flat field list}.
+-- 'read'   Returns {time, run_id, a flat field list for each key}.
 -- 'save'   ARGV[2] writer, ARGV[3] seq, ARGV[4] new value of `verified` or ''. Then pairs of a field and its value:
 --          each is deleted if it still has that value.
 -- 'touch'  ARGV[2] writer. Updates `seen` if the writer exists.
 -- 'leave'  Like 'touch', but sets `seen` to 0.
--- 'rest'   Updates `seen` and returns 1 if the writer exists and `changed` is older than ARGV[3] milliseconds.
---          Otherwise returns 0: the worker must commit to stay active.
+-- 'rest'   Updates `seen` wherever the writer exists and `changed` is older than ARGV[3] milliseconds. Returns 1 if
+--          that was so in every key. Otherwise returns 0: the worker must commit to stay active.
 
 local call = redis.call
 local clock = call('TIME')
@@ -22,22 +23,36 @@ local now = string.format('%d', clock[1] * 1000 + math.floor(clock[2] / 1000))
 
 if ARGV[1] == 'read' then
   local info = redis.pcall('INFO', 'server')  -- some providers deny it
-  return {now, type(info) == 'string' and string.match(info, 'run_id:(%x+)') or 'unknown', call('HGETALL', KEYS[1])}
+  local reply = {now, type(info) == 'string' and string.match(info, 'run_id:(%x+)') or 'unknown'}
+  for _, key in ipairs(KEYS) do reply[#reply + 1] = call('HGETALL', key) end
+  return reply
 end
 
-local stored = call('HMGET', KEYS[1], ARGV[2], 'changed')
-local seq, joined = string.match(stored[1] or '', '^(%d+):(%d+):%d+$')
-if ARGV[1] == 'rest' then
-  if not seq or math.abs(now - (tonumber(stored[2]) or 0)) <= tonumber(ARGV[3]) then return 0 end
-  call('HSET', KEYS[1], ARGV[2], seq .. ':' .. joined .. ':' .. now)
-  return 1
+local function read_writer(key)  -- returns `changed`, and the writer's seq and joined
+  local stored = call('HMGET', key, ARGV[2], 'changed')
+  return stored[2], string.match(stored[1] or '', '^(%d+):(%d+):%d+$')
 end
+
+if ARGV[1] == 'rest' then
+  local all_quiet = 1
+  for _, key in ipairs(KEYS) do
+    local changed, seq, joined = read_writer(key)
+    if seq and math.abs(now - (tonumber(changed) or 0)) > tonumber(ARGV[3]) then
+      call('HSET', key, ARGV[2], seq .. ':' .. joined .. ':' .. now)
+    else
+      all_quiet = 0
+    end
+  end
+  return all_quiet
+end
+
+local last_changed, seq, joined = read_writer(KEYS[1])
 if ARGV[1] ~= 'save' then
   if seq then call('HSET', KEYS[1], ARGV[2], seq .. ':' .. joined .. ':' .. (ARGV[1] == 'leave' and '0' or now)) end
-  return (seq or stored[2]) and call('HSET', KEYS[1], 'changed', now)
+  return (seq or last_changed) and call('HSET', KEYS[1], 'changed', now)
 end
 
-local changed = joined and ARGV[4] ~= '' and stored[2] or now
+local changed = joined and ARGV[4] ~= '' and last_changed or now
 call('HSET', KEYS[1], ARGV[2], ARGV[3] .. ':' .. (joined or now) .. ':' .. now, 'changed', changed)
 for i = 5, #ARGV, 2 do
   if call('HMGET', KEYS[1], ARGV[i])[1] == ARGV[i + 1] then call('HDEL', KEYS[1], ARGV[i]) end

@@ -76,6 +76,9 @@ class CheckpointStore:
 
     def read(self, group: str, streams: Sequence[str]) -> dict[str, StreamCheckpoints | TransportError]:
         """Return each stream's checkpoints."""
+        if together := self._run_together(_READ, group, streams, ("read",)):
+            now, server, *hashes = together
+            return {stream: _parse(now, server, fields) for stream, fields in zip(streams, hashes, strict=True)}
         replies = self._run(_READ, group, dict.fromkeys(streams, ("read",)))
         return {
             stream: reply if isinstance(reply, TransportError) else _parse(*reply) for stream, reply in replies.items()
@@ -120,7 +123,11 @@ class CheckpointStore:
 
     def rest(self, group: str, streams: Sequence[str], writer: uuid.UUID, quiet_seconds: float) -> bool:
         """If the group is quiet, keep the writer active without waking the others. Return whether that succeeded."""
-        replies = self._run(_WRITE, group, dict.fromkeys(streams, ("rest", writer.hex, round(quiet_seconds * 1000))))
+        arguments = ("rest", writer.hex, round(quiet_seconds * 1000))
+        together = self._run_together(_WRITE, group, streams, arguments)
+        if together is not None:
+            return bool(together == 1)
+        replies = self._run(_WRITE, group, dict.fromkeys(streams, arguments))
         return all(reply == 1 for reply in replies.values())
 
     def leave(self, group: str, streams: Sequence[str], writer: uuid.UUID) -> dict[str, TransportError]:
@@ -140,6 +147,19 @@ class CheckpointStore:
         keys = {stream: self.key(group, stream) for stream in calls}
         replies = script.run(self._servers, [(key, (1, key, *calls[stream])) for stream, key in keys.items()])
         return dict(zip(calls, replies, strict=True))
+
+    def _run_together(self, script: Script, group: str, streams: Sequence[str], arguments: Sequence[Any]) -> Any:
+        """Return the reply of one call for all streams, or None if they need a call each.
+
+        They do on a sharded server, and after an error, which may concern only some of them.
+        """
+        if len(streams) < 2 or not self._servers.reads_together:
+            return None
+        keys = [self.key(group, stream) for stream in streams]
+        (reply,) = script.run(self._servers, [("", (len(keys), *keys, *arguments))])
+        if isinstance(reply, TransportError):
+            return None
+        return reply
 
     def key(self, group: str, stream: str) -> str:
         return f"{self._prefix}{{{stream}}}:checkpoints:{group}"

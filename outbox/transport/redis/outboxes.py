@@ -21,6 +21,7 @@ import msgspec
 from outbox.envelope.validation import OUTBOX_NAME_PATTERN
 from outbox.errors import TransportError
 from outbox.transport.redis.lease import LEASE_PREFIX
+from outbox.transport.redis.rare_keys import RareKeys
 from outbox.transport.redis.replies import hash_items
 from outbox.transport.redis.servers import Servers, run_command
 
@@ -86,7 +87,9 @@ class OutboxRegistry:
     """Reads and writes the registry. Every method may raise `TransportError`."""
 
     def __init__(self, servers: Servers, prefix: str) -> None:
-        self._servers, self._prefix = servers, prefix
+        self._servers = servers
+        self._prefix = prefix
+        self._listings = RareKeys(servers)
 
     def read(self, topics: Sequence[str]) -> dict[str, dict[str, Registration] | TransportError]:
         """Return each topic's `Listing.registrations`."""
@@ -96,9 +99,9 @@ class OutboxRegistry:
         }
 
     def listings(self, topics: Sequence[str]) -> dict[str, Listing | TransportError]:
-        """Return each topic's entries, in one round trip. Malformed ones are ignored."""
+        """Return each topic's entries. Malformed ones are ignored."""
         keys = list(map(self._key, topics))
-        replies = self._servers.run([(key, (b"HGETALL", key)) for key in keys]) if keys else []
+        replies = self._listings.read([(key, (b"HGETALL", key)) for key in keys])
         return {
             topic: reply if isinstance(reply, TransportError) else _parse(reply)
             for topic, reply in zip(topics, replies, strict=True)

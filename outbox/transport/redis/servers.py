@@ -68,7 +68,7 @@ class Servers(Protocol):
 
     @property
     def reads_together(self) -> bool:
-        """Whether `read` is a single command, as far as is known. If so, `run` can send that command with others."""
+        """Whether one command can address several streams, as far as is known. If so, `read` is such a command."""
 
     def unread(self) -> Mapping[tuple[str, str], list[Any]]:
         """Return, per reader, the replies that `read` has not yet returned. Do not call `read` afterwards."""
@@ -88,7 +88,8 @@ class Server:
 
     def __init__(self, client: redis.Redis) -> None:
         self._client = client
-        self._sharded_reads: ParallelReads | None = None  # set by the first CROSSSLOT reply
+        self._is_sharded = False  # set by the first CROSSSLOT reply
+        self._sharded_reads: ParallelReads | None = None
 
     def run(self, calls: Sequence[Call], then: Sequence[Command] = ()) -> list[Any]:
         try:
@@ -105,7 +106,13 @@ class Server:
             raise TransportUnavailable(str(found), found.code) from error
         if any(isinstance(reply, OutOfMemoryError) for reply in replies):
             self._release_query_buffer(calls)
-        return [translated(reply) if isinstance(reply, RedisError) else reply for reply in replies]
+        return [self._error_reply(reply) if isinstance(reply, RedisError) else reply for reply in replies]
+
+    def _error_reply(self, reply: RedisError) -> TransportError:
+        error = translated(reply)
+        if error.code == "CROSSSLOT":
+            self._is_sharded = True
+        return error
 
     def _release_query_buffer(self, calls: Sequence[Call]) -> None:
         """Disconnect after a large request. Its buffer counts as used memory for as long as the connection is busy."""
@@ -119,18 +126,19 @@ class Server:
     def read(
         self, reader: tuple[str, str], keys: Sequence[str], command: ReadBuilder, block_seconds: float
     ) -> list[Any]:
-        if self._sharded_reads is None:
+        if not self._is_sharded:
             try:
                 return [run_command(self, "", command(keys))]
             except StreamUnusable as error:
                 if error.code != "CROSSSLOT":
                     raise
+        if self._sharded_reads is None:
             self._sharded_reads = ParallelReads(partial(run_command, self))
         return self._sharded_reads.read(reader, keys, command, block_seconds)
 
     @property
     def reads_together(self) -> bool:
-        return self._sharded_reads is None
+        return not self._is_sharded
 
     def unread(self) -> Mapping[tuple[str, str], list[Any]]:
         return self._sharded_reads.unread() if self._sharded_reads else {}

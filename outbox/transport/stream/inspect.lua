@@ -22,6 +22,7 @@ if not stream_info then return {0, 0, 0, '', {}} end
 local cache = {}  -- cache: groups are often at the same position
 
 local function batch_from(start)  -- label of the first batch at or after `start`, and its remaining entries
+  if stream_info['length'] == 0 then return '', 0 end
   if cache[start] then return unpack(cache[start]) end
   local function found(batch, count)
     cache[start] = {batch, count}
@@ -96,7 +97,8 @@ if limit and #groups > 0 then
     absent = nil
   end
 end
-local stream = to_table(call('XINFO', 'STREAM', KEYS[1]))
+local stream = stream_info
+if trimmed > 0 then stream = to_table(call('XINFO', 'STREAM', KEYS[1])) end
 local missing = since and 1 or 0
 if absent then missing = stream['entries-added'] - stream['length'] - absent - trimmed end
 -- Repeated external trimming keeps removing old entries. The entries since the restart are intact if the first one

@@ -17,6 +17,7 @@ from dataclasses import dataclass
 from typing import Any
 
 from outbox.errors import TransportError
+from outbox.transport.redis.rare_keys import RareKeys
 from outbox.transport.redis.servers import Command, Servers, run_command
 from outbox.transport.stream import lookup
 from outbox.transport.stream.replies import parse_deliveries
@@ -44,7 +45,9 @@ class LostEntries:
     """Writes and reads the lists. Every method may raise `TransportError`."""
 
     def __init__(self, servers: Servers, key_of: Callable[[str], str]) -> None:
-        self._servers, self._key_of = servers, key_of
+        self._servers = servers
+        self._key_of = key_of
+        self._lists = RareKeys(servers)
 
     # --- the relay's side ---
 
@@ -63,12 +66,12 @@ class LostEntries:
     # --- the consumer's side ---
 
     def read(self, cursors: Mapping[str, str]) -> dict[str, list[LostEntry] | TransportError]:
-        """Return the page of each stream's list that follows a `LostEntry.listed`, in one round trip."""
+        """Return the page of each stream's list that follows a `LostEntry.listed`."""
         keys = {stream: self._list_key(stream) for stream in cursors}
         commands = [(key, (b"XRANGE", key, f"({cursors[name]}", "+", b"COUNT", _PAGE)) for name, key in keys.items()]
         return {
             stream: reply if isinstance(reply, TransportError) else list(map(_parse, parse_deliveries(stream, reply)))
-            for stream, reply in zip(keys, self._servers.run(commands), strict=True)
+            for stream, reply in zip(keys, self._lists.read(commands), strict=True)
         }
 
     def first_receipt(self, stream: str) -> str | None:
