@@ -172,11 +172,13 @@ def test_link_targets_exist(page: Path) -> None:
             assert (page.parent / target).exists(), f"{page.name} links to {target}, which does not exist"
 
 
-def test_generated_reference_is_current() -> None:
+@pytest.mark.parametrize("of_log", [False, pytest.param(True, marks=pytest.mark.long)], ids=["others", "log-actions"])
+def test_generated_reference_is_current(of_log: bool) -> None:
+    """The page of log actions is slow to generate, because every module that logs is parsed."""
     for page in reference.pages():
-        assert reference.refreshed(page.read_text()) == page.read_text(), (
-            f"{page.name} is outdated; run: make reference"
-        )
+        if (page.name == "log-actions.md") == of_log:
+            text = page.read_text()
+            assert reference.refreshed(text) == text, f"{page.name} is outdated; run: make reference"
 
 
 @pytest.mark.parametrize(

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import re
 
+import pytest
+
 from docs.site.messages import Message, findings, findings_in, records, records_in
 from tests.support.paths import ROOT
 
@@ -25,6 +27,7 @@ def test_every_finding_is_explained() -> None:
     assert without_text([each for each in findings() if each.level != "ok"]) <= {code for code, _ in described}
 
 
+@pytest.mark.long
 def test_every_log_action_is_explained() -> None:
     described = {name for names, _ in handwritten_rows("log-actions.md") for name in re.findall(r"\w+", names)}
     assert without_text(records()) <= described <= {each.name for each in records()}
