@@ -1,6 +1,6 @@
 """The ``consumer`` command. Connection URLs come only from the environment, to keep passwords out of process lists.
 
-* `application`: the command groups and the entry point.
+* `entry`: the entry point. `application`: the command groups.
 * `setup`: ``migrate`` and ``roles``.
 * `services`: ``run``. `reloading`: its ``--reload`` option.
 * `monitoring`: ``status`` and ``doctor``.
@@ -12,8 +12,26 @@
 * `options`, `output`, `loading`: shared options, printing, and the import of ``MODULE:NAME``.
 """
 
+from typing import TYPE_CHECKING
+
 import outbox.cli  # noqa: F401  # first, because it reports an unsupported system
-from consumer.cli.application import app, main
-from consumer.cli.loading import load
+from consumer.cli.entry import main
 
 __all__ = ["app", "load", "main"]
+
+if TYPE_CHECKING:
+    from consumer.cli.application import app
+    from consumer.cli.loading import load
+else:
+
+    def __getattr__(name: str) -> object:
+        """Import on first use, so that `main` decides which commands are loaded."""
+        if name == "app":
+            from consumer.cli.application import app
+
+            return app
+        if name == "load":
+            from consumer.cli.loading import load
+
+            return load
+        raise AttributeError(f"module {__name__!r} has no attribute {name!r}")

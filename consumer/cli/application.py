@@ -1,7 +1,7 @@
 """Assemble the ``consumer`` command from its command groups."""
 
 from consumer.cli import dead_letters, gaps, jobs, monitoring, pauses, recovery, resync, services, setup, waiting
-from outbox.cli.commands import create_app, run_app
+from outbox.cli.commands import create_app
 
 app = create_app(
     name="consumer",
@@ -19,8 +19,3 @@ app = create_app(
 app.add_typer(gaps.app, rich_help_panel="Recovery")
 for _group in (dead_letters.app, jobs.app):
     app.add_typer(_group, rich_help_panel="Dead letters and jobs")
-
-
-def main() -> None:
-    """Entry point."""
-    run_app(app)

@@ -16,7 +16,6 @@ from consumer.ledger.session import current_schema
 from consumer.operations.checkpoint_checks import check_checkpoints
 from consumer.operations.connection_checks import check_connections
 from consumer.operations.publishers import published_outboxes
-from consumer.operations.resync import opened
 from consumer.operations.views import printed_reason
 from consumer.processing.joined.startup import open_database
 from consumer.settings import ConsumerSettings
@@ -166,6 +165,8 @@ def _application_schema(target: object) -> str | None:
 
 def _copies(consumer: Consumer, settings: ConsumerSettings) -> Iterator[Finding]:
     """Check the tables of the kept copies, on the connection that would write to them."""
+    from consumer.operations.resync import opened  # every worker runs the checks, and most keep no copy
+
     try:
         with opened(consumer, settings) as resyncer:
             names = ", ".join(resyncer.tables.values())

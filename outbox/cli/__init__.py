@@ -18,11 +18,23 @@ Each command imports what it uses when it runs, so that ``--help`` loads neither
 - `top_screen`: the display of ``top``.
 """
 
+from typing import TYPE_CHECKING
+
 try:
     import outbox.posix  # noqa: F401  # on Windows, a command prints the reason without a traceback
 except ImportError as error:
     raise SystemExit(str(error)) from None
 
-from outbox.cli.application import app, main
-
 __all__ = ["app", "main"]
+
+if TYPE_CHECKING:
+    from outbox.cli.application import app, main
+else:
+
+    def __getattr__(name: str) -> object:
+        """Import on first use, so that the ``consumer`` command loads only the shared modules."""
+        if name not in __all__:
+            raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
+        from outbox.cli import application
+
+        return getattr(application, name)

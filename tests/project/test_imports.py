@@ -17,8 +17,8 @@ from tests.support.paths import ROOT
 @pytest.mark.long
 def test_outbox_command_does_not_import_sqlalchemy() -> None:
     """The relay does not need SQLAlchemy, which would take a third of its startup time."""
-    program = "import sys, outbox.cli, consumer.extension; sys.exit('sqlalchemy' in sys.modules or not outbox.record)"
-    assert subprocess.run([sys.executable, "-c", program], cwd=ROOT).returncode == 0
+    program = "import outbox.cli.application, consumer.extension; assert outbox.record"
+    assert "sqlalchemy" not in _loaded_by(program)
 
 
 _SLOW_LIBRARIES = {"sqlalchemy", "alembic", "redis", "typer", "rich", "pydantic", "pydantic_settings", "tenacity"}
@@ -202,8 +202,10 @@ def test_side_effect_check_detects_sockets_and_environment_reads(tmp_path: Path)
     assert lines >= {2, 3, 4, 5, 9}
 
 
+#: Creates a worker, and starts ``consumer run`` up to the import of the application.
 _CREATE_WORKER = """
 from consumer import Consumer, Order
+from consumer.cli import main
 from consumer.settings import ConsumerSettings
 from consumer.worker import Worker
 
@@ -214,11 +216,31 @@ if has_features:
     consumer.keep_copy("orders", topic="orders", type="order")
 where = {"database_url": sys.argv[2], "redis_url": sys.argv[3]}
 Worker(consumer, ConsumerSettings(**where, concurrency=2 if has_features else 1))
+
+sys.argv[1:] = ["run", "missing:consumer"]
+try:
+    main()
+except SystemExit as stopped:
+    assert stopped.code == 1
 """
+#: Libraries, commands and features that a worker without kept copies does not use.
+_UNUSED_BY_PLAIN_WORKER = {
+    "alembic",
+    "rich",
+    "consumer.cli.application",
+    "consumer.copies.resync",
+    "consumer.dashboard",
+    "consumer.operations.reconcile",
+    "outbox.cli.application",
+    "outbox.diagnostics.monitoring",
+    "outbox.operations",
+}
 
 
 @pytest.mark.long
 def test_worker_imports_only_the_features_of_its_consumer(postgres_url: str, redis_url: str) -> None:
     optional = {f"consumer.worker.{name}" for name in ("copies", "key_order.lanes", "running.concurrent")}
     assert optional <= _loaded_by(_CREATE_WORKER, "features", postgres_url, redis_url)
-    assert optional.isdisjoint(_loaded_by(_CREATE_WORKER, "plain", postgres_url, redis_url))
+    loaded = _loaded_by(_CREATE_WORKER, "plain", postgres_url, redis_url)
+    assert "consumer.cli.services" in loaded
+    assert loaded & (optional | _UNUSED_BY_PLAIN_WORKER) == set()

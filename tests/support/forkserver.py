@@ -35,10 +35,12 @@ _MAX_REQUEST_BYTES: Final = 1 << 17
 _MAX_DESCRIPTORS: Final = 8
 _PRELOADED: Final = (
     "consumer.cli",
+    "consumer.cli.application",
     "consumer.extension",
     "consumer.idempotency",
     "consumer.worker",
     "outbox.cli",
+    "outbox.cli.application",
     "outbox.doctor.preflight",
     "outbox.migrate",
     "outbox.relay",

@@ -16,7 +16,6 @@ import sqlalchemy
 from psycopg.pq import PollingStatus, TransactionStatus
 from psycopg.pq.abc import PGcancelConn, PGresult
 
-from consumer.copies.changes import apply_changes
 from consumer.handlers import Registered
 from consumer.ledger import InsertResult, Ledger
 from consumer.ledger.processed import Insert
@@ -128,6 +127,8 @@ class OwnTransactions(Transactions):
         self._info[_USED] = True
         self._apply_settings()
         if handler.copy:
+            from consumer.copies.changes import apply_changes  # most consumers keep no copy
+
             return CopyInvocation(partial(apply_changes, handler.copy, self._ledger, self.raw))
         if self._settings.local or not self._has_statement_limit:
             for limit in statement_limit(handler):

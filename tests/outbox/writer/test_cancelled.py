@@ -99,7 +99,10 @@ def test_cancelled_producers_record_events_only_with_their_business_data(
 @pytest.mark.long
 def test_no_pool_has_threads_that_can_die(database_url: str, redis_url: str, prefix: str) -> None:
     """psycopg-pool is not used, and connections that close while idle are replaced."""
-    program = "import sys, outbox.cli, consumer.cli, consumer.testing; sys.exit('psycopg_pool' in sys.modules)"
+    program = (
+        "import sys, outbox.cli.application, consumer.cli.application, consumer.testing;"
+        "sys.exit('psycopg_pool' in sys.modules)"
+    )
     assert subprocess.run([sys.executable, "-c", program], check=False).returncode == 0
     with RelayHarness(database_url, redis_url, prefix) as harness:
         harness.db.execute(TABLES)
