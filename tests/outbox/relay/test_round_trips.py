@@ -91,8 +91,8 @@ def counted(
 
 
 @pytest.mark.long
-def test_lone_event_takes_a_poll_a_seal_and_one_script(counted: CountedRelay) -> None:
-    expected = {"SQL round trips": 2, "Redis round trips": 1, "xadd": 1} | dict.fromkeys(PER_BATCH, 1)
+def test_lone_event_takes_one_statement_and_one_script(counted: CountedRelay) -> None:
+    expected = {"SQL round trips": 1, "Redis round trips": 1, "xadd": 1} | dict.fromkeys(PER_BATCH, 1)
     for _ in range(10):
         assert counted.cost_of(1) == expected
 

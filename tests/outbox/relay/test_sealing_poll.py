@@ -34,18 +34,6 @@ def wake(relay):
     assert relay._sleeper.expects_events
 
 
-def test_lone_event_takes_one_statement(harness):
-    relay = locked(harness)
-    harness.write()
-    drain(relay)  # the first event of a topic creates its stream
-    harness.write()
-    wake(relay)
-    with mock.patch.object(psycopg.Cursor, "execute", autospec=True, side_effect=psycopg.Cursor.execute) as execute:
-        assert relay.run_once().published == 1
-    assert execute.call_count == 1
-    assert harness.ids() == harness.outbox()
-
-
 @pytest.mark.parametrize(("events", "separate"), [(1, 0), (19, 0), (20, 1)])
 def test_stored_batch_is_the_published_one(harness, separate_seals, events, separate):
     late = harness.connect()

@@ -78,7 +78,6 @@ SCENARIOS = {
             steps.publish_after_notification,
             lambda world: len(world.entries()) == 7,
             steps.with_recorded_events,
-            short=True,
         ),
         Scenario(
             "batches",
