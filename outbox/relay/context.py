@@ -92,11 +92,6 @@ class RelayContext:
         """Return the monotonic time at which a time slice that starts now ends."""
         return clock.monotonic() + _TIME_SLICE_SECONDS
 
-    def drop_results(self) -> None:
-        """Make room in Redis for new events. Job results are best-effort, and no consumer would free them."""
-        if drop := self.capabilities.drop_results:
-            drop()
-
     def connect(self) -> Connection:
         """Return the PostgreSQL connection, opening it if necessary."""
         if self._connection is not None and self._process_id != os.getpid():

@@ -106,7 +106,7 @@ class OutboxMaintenance:
         newest = (name, marker.seq - 1, marker.seq)
         _, age = self._context.store.batches.range_totals(self._context.connect(), [newest])[newest]
         has_expired = age is None or age > self._context.settings.retention_seconds
-        if has_expired and discard and discard(name, marker) and self._expiry_log.allows(name):
+        if has_expired and discard(name, marker) and self._expiry_log.allows(name):
             _log.warning(
                 "expired events were removed from stream %s unread, because it is paused and has no consumer",
                 name,

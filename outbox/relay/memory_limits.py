@@ -57,7 +57,7 @@ class MemoryLimits:
         if nodes is None:
             nodes = self._read_nodes()
         if self._full(nodes):
-            self._context.drop_results()
+            self._context.capabilities.drop_results()
             nodes = self._read_nodes()
         oversized = self._oversized(nodes)
         if self._trim(oversized):

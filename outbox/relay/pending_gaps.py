@@ -32,7 +32,7 @@ class PendingGaps:
         groups = self._context.store.groups
         namespace = self._context.namespace
         stored = groups.backfill_ages(connection)
-        reports = self._reports.read_pending_gaps() if self._reports else {}
+        reports = self._reports.read_pending_gaps()
         streams = set()
         for (stream, name), age in stored.items():
             pending = age is not None

@@ -128,12 +128,9 @@ class Registrar:
 
     def _declare_consumers(self, connection: Connection, streams: list[str]) -> None:
         """Declare a group for each consumer that has reported a stream's topic. A queue keeps its jobs without one."""
-        reports = self._context.capabilities.reports
-        if not reports:
-            return
         missing = [
             Group(stream, consumer.name, 0)
-            for consumer in reports.read().values()
+            for consumer in self._context.capabilities.reports.read().values()
             for stream in streams
             if topic_of(stream) in consumer.topics
             and not is_queue(stream)

@@ -7,10 +7,11 @@ from __future__ import annotations
 
 import uuid
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING, cast
 
 from outbox.loggers import Logger
+from outbox.transport.inert import NoReports, discard_nothing, drop_no_results
 
 if TYPE_CHECKING:  # the transports' packages import this module
     from outbox.errors import TransportError
@@ -34,7 +35,10 @@ if TYPE_CHECKING:  # the transports' packages import this module
 
 @dataclass(frozen=True, slots=True)
 class Capabilities:
-    """What a transport offers beyond `Transport`. An absent feature is None.
+    """What a transport offers beyond `Transport`.
+
+    An absent feature has a default from `outbox.transport.inert`. It is None instead if the caller must then refuse to
+    start or do the work in another way, or if an empty reply would mean that Redis has lost data.
 
     Attributes:
         checkpoints: Lets workers detect that their database was restored or copied.
@@ -49,7 +53,8 @@ class Capabilities:
         select_namespace: Makes all later calls take one outbox's local stream names. Workers need qualified names, so
             they cannot share a transport with the relay of a named outbox.
         workers: Stores the list of running workers.
-        drop_results: Frees the memory that the results of completed jobs occupy. Never raises `TransportError`.
+        drop_results: Makes room for new events by deleting the results of completed jobs, which are best-effort and
+            which no consumer would free. Never raises `TransportError`.
         publication_times: When entries were published, which ``start="latest"`` requires.
         memory_usage: Lets the relay pause only the streams that fill the memory.
         discard_unread: Empties a stream that has this marker and no group, and returns the number of entries.
@@ -62,7 +67,7 @@ class Capabilities:
     checkpoints: CheckpointStore | None = None
     look: Callable[[Sequence[str]], dict[str, StreamState | TransportError]] | None = None
     backfills: BackfillChannel | None = None
-    reports: ConsumerReports | None = None
+    reports: ConsumerReports | NoReports = field(default_factory=NoReports)
     leases: Leases | None = None
     delays: QueueDelays | None = None
     pending_entries: Callable[[str, Mapping[str, int]], dict[str, list[PendingEntry]]] | None = None
@@ -70,10 +75,10 @@ class Capabilities:
     outboxes: OutboxRegistry | None = None
     select_namespace: Callable[[Namespace], None] | None = None
     workers: WorkerRegistry | None = None
-    drop_results: Callable[[], None] | None = None
+    drop_results: Callable[[], None] = drop_no_results
     publication_times: PublicationTimes | None = None
     memory_usage: MemoryUsage | None = None
-    discard_unread: Callable[[str, Marker], int] | None = None
+    discard_unread: Callable[[str, Marker], int] = discard_nothing
     losses: LossRecords | None = None
     presence: Callable[[str, uuid.UUID], Presence] | None = None
     snapshots: SnapshotChannel | None = None

@@ -12,6 +12,7 @@ from outbox.envelope import Run, is_queue
 from outbox.errors import NotYetSafe, SettingsError, TransportError
 from outbox.telemetry.tracing import traced
 from outbox.transport.capabilities import Capabilities, capabilities_of
+from outbox.transport.inert import NoReports
 from outbox.transport.losses import LossRecords
 from outbox.transport.naming import Namespace
 from outbox.transport.presence import Presence
@@ -84,7 +85,7 @@ class Router:
         return replace(
             capabilities_of(self.streams),
             look=self.look,
-            reports=self.reports,
+            reports=self.reports or NoReports(),
             workers=self.workers,
             losses=self.losses,
             presence=self.presence,

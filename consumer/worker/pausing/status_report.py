@@ -12,6 +12,7 @@ from consumer.worker.outboxes import OutboxTracker
 from outbox.errors import AccessDenied, TransportError, WrongKeyType
 from outbox.loggers import Logger
 from outbox.telemetry.repeats import Throttle
+from outbox.transport.inert import NoReports
 from outbox.transport.reports import Pause
 
 if TYPE_CHECKING:
@@ -48,7 +49,7 @@ class StatusReporter:
         """
         paused_at = pause.since if pause else None
         state = paused, paused_topics, failing, paused_at
-        if self._reports is None or not (self._timer.is_due() or state != self._state):
+        if isinstance(self._reports, NoReports) or not (self._timer.is_due() or state != self._state):
             return
         consumer = self._consumer
         ledger = self._gateway.ledger

@@ -339,7 +339,7 @@ class Checkpointer:
         if self._store:  # wake the other database's workers: they must now commit to stay active
             self._store.touch(self._group, self._subscription.published, uuid.UUID(int=0))
         self._observe(Paused(self._group, dead_letters=False, waiting=False, copy=is_copy))
-        if is_copy and self._reports:
+        if is_copy:
             with suppress(TransportError):
                 self._reports.write_refusal(self._group, self._topics)
         if is_copy and self._refusal_log.allows():

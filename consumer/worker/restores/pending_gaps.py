@@ -32,7 +32,7 @@ class PendingGapReporter:
             gaps: All gaps of the consumer. During a deployment, other workers may read other topics.
         """
         streams = pending_streams(gaps)
-        if self._reports is None or (streams == self._reported and not self._timer.is_due()):
+        if streams == self._reported and not self._timer.is_due():
             return
         self._reported = streams
         self._timer.reset(_REPEAT_SECONDS if streams else _REPEAT_EMPTY_SECONDS, _RESTING_REPEAT_SECONDS)

@@ -87,11 +87,10 @@ class Maintainer:
 
     def _clear_reports(self, conditions: Mapping[str, Condition]) -> None:
         changes = {topic: each.reported_change for topic, each in conditions.items() if each.reported_change}
-        reports = self._context.capabilities.reports
-        if not (changes and reports):
+        if not changes:
             return
         try:
-            consumers = reports.read().values()
+            consumers = self._context.capabilities.reports.read().values()
         except TransportError:  # in a cluster, the streams may be available without the reports
             return
         connection = self._context.connect()

@@ -13,7 +13,7 @@ import pytest
 from outbox.relay import Relay
 from outbox.settings import RelaySettings
 from outbox.transport import MemoryTransport, PendingEntry, Router, Transport
-from outbox.transport.capabilities import capabilities_of
+from outbox.transport.capabilities import Capabilities, capabilities_of
 from tests.support.restore import records
 
 NAMING = {"outboxes", "select_namespace"}
@@ -39,7 +39,9 @@ def wrap(inner: Any, *names: str) -> Any:
 
 def offered(transport: Any) -> set[str]:
     capabilities = capabilities_of(transport)
-    return {field.name for field in fields(capabilities) if getattr(capabilities, field.name) is not None}
+    absent = Capabilities()
+    names = [field.name for field in fields(capabilities)]
+    return {name for name in names if getattr(capabilities, name) != getattr(absent, name)}
 
 
 @pytest.fixture
