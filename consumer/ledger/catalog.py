@@ -5,6 +5,12 @@ from __future__ import annotations
 from dataclasses import dataclass
 
 from consumer.ledger.statements import TABLES, Connection, execute, with_literals
+from outbox.scheduler import Timer
+
+#: Age at which a `Catalog` is out of date. Until then, a new deferred constraint fails the event at its real commit.
+_MAX_AGE_SECONDS = 10.0
+#: Interval for `CatalogCache.refresh`. The margin allows for a blocking read, which delays it by up to a second.
+REFRESH_SECONDS = 8.0
 
 #: The transaction and each open savepoint hold one such lock once they, or a savepoint inside them, have written or
 #: locked a row. Reading pg_locks briefly blocks the server's lock manager, so keep this off an event's usual path.
@@ -48,6 +54,24 @@ class Catalog:
 
     constraint_check: tuple[str, ...] = ()
     writing_functions: frozenset[str] = frozenset()
+
+
+class CatalogCache:
+    """The latest `Catalog`, which all threads of a worker share. Any connection to the database can read it."""
+
+    def __init__(self) -> None:
+        self._catalog = Catalog()
+        self._expiry = Timer()
+
+    def current(self, connection: Connection) -> Catalog:
+        """Return the catalog, and read it first if it is out of date."""
+        if self._expiry.is_due():
+            self.refresh(connection)
+        return self._catalog
+
+    def refresh(self, connection: Connection) -> None:
+        self._catalog = read_catalog(connection)
+        self._expiry.reset(_MAX_AGE_SECONDS)
 
 
 def read_catalog(connection: Connection) -> Catalog:

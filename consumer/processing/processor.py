@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import copy
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import AbstractContextManager, closing, contextmanager, nullcontext
+from contextlib import AbstractContextManager, closing, contextmanager, nullcontext, suppress
 from typing import Final
 
 import psycopg
@@ -12,6 +12,7 @@ import sqlalchemy
 
 from consumer.handlers import Consumer
 from consumer.ledger import Connection, Ledger
+from consumer.ledger.catalog import CatalogCache
 from consumer.ledger.session import current_schema
 from consumer.processing.barrier import Barrier
 from consumer.processing.bookkeeping import Bookkeeper, LockWait
@@ -101,6 +102,7 @@ class Processor:
         self._ledger = Ledger(consumer.name, schema)
         self.gateway = Gateway(engine, self._ledger)
         self._database: Database | None = None
+        self._catalog = CatalogCache()
         self._is_checked = consumer.database is None
         self.login = LoginCheck(self._log_in, engine)
         self._transactions = self._new_transactions()
@@ -260,6 +262,16 @@ class Processor:
                     self._on_other_schema(application_schema)
         self._is_checked = True
 
+    @property
+    def is_joined(self) -> bool:
+        """Whether handlers run on the application's connections."""
+        return self._consumer.database is not None and bool(self._consumer.transactional_functions)
+
+    def refresh_catalog(self) -> None:
+        """Read the system catalogs between events, so that no joined handler waits for that."""
+        with suppress(DatabaseUnavailable):  # the next event then reads them on the application's connection
+            self.gateway.query(self._catalog.refresh)
+
     @contextmanager
     def transaction(self) -> Iterator[Connection]:
         """Yield a connection on which handlers would run, in a READ COMMITTED transaction that commits durably.
@@ -302,8 +314,10 @@ class Processor:
         return self._open_database().request()
 
     def _new_transactions(self) -> Transactions:
-        if self._consumer.database is not None and self._consumer.transactional_functions:
-            return JoinedTransactions(self._open_database, self._engine, self._ledger, self._lock_wait, self._url)
+        if self.is_joined:
+            return JoinedTransactions(
+                self._open_database, self._engine, self._ledger, self._lock_wait, self._catalog, self._url
+            )
         return OwnTransactions(
             self._engine, self._ledger, self._lock_wait, lambda: self._consumer.session_config.engine
         )

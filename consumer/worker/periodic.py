@@ -8,6 +8,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from functools import partial
 
+from consumer.ledger.catalog import REFRESH_SECONDS
 from consumer.worker.context import WorkerContext
 from consumer.worker.deliveries import FETCHED, FINISHED, RUNNING
 from consumer.worker.maintenance import INTERVAL_SECONDS, Maintenance
@@ -51,6 +52,8 @@ class PeriodicWork:
         every(WATCH_SECONDS, RelayWatch(context.gateway).check).reset(WATCH_SECONDS)  # a relay may be starting too
         every(WATCH_SECONDS, log_unpublished).reset(WATCH_SECONDS)
         every(0, parts.processor.check_database)
+        if parts.processor.is_joined:
+            every(REFRESH_SECONDS, parts.processor.refresh_catalog).reset(REFRESH_SECONDS)
         if parts.copies:
             every(0, parts.copies.check_tables)
         every(POLL_SECONDS, OrderGuard(context.consumer, parts.outboxes).check)

@@ -9,7 +9,6 @@ a script with a SAVEPOINT, and outside a transaction PostgreSQL rolls back that 
 
 from __future__ import annotations
 
-import math
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from functools import partial
@@ -22,7 +21,7 @@ from consumer.copies.changes import apply_changes
 from consumer.handlers import Registered
 from consumer.ledger import Connection, InsertResult, Ledger
 from consumer.ledger.bound_values import has_bound_values
-from consumer.ledger.catalog import Catalog, read_catalog
+from consumer.ledger.catalog import Catalog, CatalogCache
 from consumer.ledger.processed import Insert
 from consumer.ledger.scripts import InsertScripts, forget_prepared
 from consumer.ledger.session import Description, describe
@@ -39,14 +38,11 @@ from consumer.processing.joined.savepoints import FIRST_SAVEPOINT
 from consumer.processing.outcomes import READY
 from consumer.processing.planning import Unit, has_handler
 from consumer.processing.transactions import CopyInvocation, Invocation, Transactions, first_statement, statement_limit
-from outbox import clock
 from outbox.errors import DatabaseUnavailable, SettingsError
 from outbox.postgres.isolation import READ_COMMITTED
 
 _T = TypeVar("_T")
 
-#: Age at which the catalogs are read again. Until then, a new deferred constraint fails the event at its real commit.
-_CATALOG_SECONDS = 10.0
 #: The transaction was ended or aborted before `Savepoints.closing`.
 _RELEASE_ERRORS = ("3B001", "25P02")
 _NOT_PREPARED = "26000"
@@ -75,6 +71,7 @@ class JoinedTransactions(Transactions):
         engine: sqlalchemy.Engine,
         ledger: Ledger,
         lock_wait: LockWait,
+        catalog: CatalogCache,
         url: str = "",
     ) -> None:
         self._url = url
@@ -84,8 +81,7 @@ class JoinedTransactions(Transactions):
         self._gateway = Gateway(engine, ledger)
         self._scripts = InsertScripts()
         self._has_started = False  # `repeat` has asked whether statements may be prepared
-        self._catalog = Catalog()
-        self._catalog_read_at = -math.inf
+        self._catalog = catalog
         # The connection.
         self._driver: Driver | None = None
         self._is_lost = False  # the last one was discarded
@@ -197,15 +193,13 @@ class JoinedTransactions(Transactions):
         if handler.copy:
             driver.is_reused = True
             return CopyInvocation(partial(apply_changes, handler.copy, self._ledger, self.raw))
-        if clock.monotonic() - self._catalog_read_at >= _CATALOG_SECONDS:
-            self._catalog = read_catalog(self.raw)
-            self._catalog_read_at = clock.monotonic()
+        catalog = self._catalog.current(self.raw)
         limit = statement_limit(handler)
         if limit or not self._ends_with_savepoint:
             self._call(driver.send, *limit, FIRST_SAVEPOINT)
             self._first_savepoints += 1
         driver.is_reused = True
-        loan = Loan(driver, self._catalog, depth=self._first_savepoints, schema=self._ledger.schema)
+        loan = Loan(driver, catalog, depth=self._first_savepoints, schema=self._ledger.schema)
         self._invocation = JoinedInvocation(handler, self._database(), loan, self._gateway.engine)
         return self._invocation
 

@@ -10,7 +10,6 @@ Invariants:
 
 from __future__ import annotations
 
-import math
 import uuid
 from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress
@@ -20,9 +19,7 @@ from itertools import groupby
 from operator import attrgetter
 from typing import Any
 
-from outbox import clock
 from outbox.errors import GroupLost, TransportError
-from outbox.scheduler import QUIET_SECONDS
 from outbox.transport.capabilities import Capabilities
 from outbox.transport.naming import topic_of
 from outbox.transport.protocol import PendingEntry
@@ -54,7 +51,6 @@ class StreamTransport(RelayedTransport):
     """
 
     _PUBLISH = Script.of("stream/marker", "redis/pieces", "stream/publish")
-    _delivered_at = -math.inf  # when `read` last returned an entry, by `clock.monotonic`
 
     @property
     def capabilities(self) -> Capabilities:
@@ -142,14 +138,11 @@ class StreamTransport(RelayedTransport):
             return (b"XREADGROUP", b"GROUP", group, consumer, b"COUNT", count, *block, b"STREAMS", *keys, *new_entries)
 
         keys = [self._key(stream) for stream in streams]
-        is_idle = clock.monotonic() - self._delivered_at > QUIET_SECONDS  # hosted servers bill for each command
         found = None
-        if block and self._servers.reads_together and not is_idle:
+        if block and self._servers.reads_together:
             found = self._read_and_screen(keys, command(keys))
         if found is None:
             found = self._read_deliveries(self._servers.read((group, consumer), keys, command, block_seconds))
-        if found:
-            self._delivered_at = clock.monotonic()
         return found
 
     def _read_and_screen(self, keys: Sequence[str], read: Command) -> list[Delivery] | None:

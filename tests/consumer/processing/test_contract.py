@@ -6,6 +6,7 @@ from sqlalchemy import event, text
 
 from consumer import Consumer
 from consumer.ledger import InsertResult, Ledger
+from consumer.ledger.catalog import CatalogCache
 from consumer.processing.barrier import Barrier
 from consumer.processing.bookkeeping import LockWait
 from consumer.processing.decoding import decode
@@ -38,7 +39,7 @@ class Engine:
             self.consumer = Application(bank, driver).consumer()
             database = open_database(self.consumer.database)
             bank.callback(database.close)
-            self.transactions = JoinedTransactions(lambda: database, *arguments)
+            self.transactions = JoinedTransactions(lambda: database, *arguments, CatalogCache())
         install_listeners(self.consumer)
         bank.callback(self.transactions.close)
 

@@ -8,12 +8,14 @@ from collections import Counter
 from contextlib import closing
 from unittest import mock
 
+import psycopg
 import pytest
 import redis
 from psycopg.pq import Trace
 from sqlalchemy import event as events
 
 from consumer import Order
+from consumer.ledger.catalog import CatalogCache
 from consumer.processing.outcomes import DUPLICATE
 from consumer.settings import ConsumerSettings
 from consumer.worker import Worker
@@ -118,6 +120,40 @@ def test_lone_event_takes_one_read_and_one_transaction(counted):
         assert "synchronous_commit" not in counted.protocol
 
 
+def rest(counted, seconds):
+    """Run the idle iterations of a pause, in which each read blocks for a second."""
+    for _ in range(seconds):
+        loop_clock.advance(1)
+        counted.cost_of(0)
+
+
+@pytest.mark.long
+def test_event_after_a_pause_costs_no_more(counted):
+    usual = counted.cost_of(1)
+    for seconds in (11, 35):
+        rest(counted, seconds)
+        cost = counted.cost_of(1)
+        assert "pg_constraint" not in counted.protocol
+        assert cost == usual
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("can_refresh", [True, False])
+def test_constraint_that_is_added_during_a_pause_is_checked(counted, monkeypatch, can_refresh):
+    def refresh(cache, connection):
+        if isinstance(connection, psycopg.Connection) and not can_refresh:  # the consumer's own
+            raise psycopg.errors.InsufficientPrivilege
+        original(cache, connection)
+
+    original = CatalogCache.refresh
+    monkeypatch.setattr(CatalogCache, "refresh", refresh)
+    counted.bank.connection.execute("CREATE TABLE postings (wallet int REFERENCES wallets DEFERRABLE)")
+    rest(counted, 10)
+    counted.cost_of(1)
+    assert ("pg_constraint" in counted.protocol) is not can_refresh
+    assert "SET CONSTRAINTS" in counted.protocol
+
+
 @pytest.mark.long
 @pytest.mark.parametrize("events", [1, 5])
 def test_acknowledgement_costs_the_same_for_any_number_of_lone_events(counted, events):
@@ -150,11 +186,11 @@ def test_backlog_takes_two_round_trips_per_event(counted):
 
 
 @pytest.mark.long
-def test_idle_read_is_a_single_command(counted):
+def test_idle_read_is_a_single_round_trip(counted):
     loop_clock.advance(QUIET_SECONDS + 1)
     for _ in range(3):  # the periodic checks
         counted.cost_of(0)
-    assert counted.cost_of(0) == {"Redis round trips": 1, "xreadgroup": 1}
+    assert counted.cost_of(0) == {"Redis round trips": 1, "xreadgroup": 1, "exists": 1}
 
 
 @pytest.mark.long
