@@ -31,10 +31,13 @@ _OMITTED_ROWS = (
 )
 #: The steady-load columns of the headline figures, by variant.
 _STEADY_HEADLINES = {
+    "hand-written": "Hand-written",
     "outbox-consumer": "With SQLAlchemy",
     "outbox-consumer, Django": "With Django",
     "django-reliable-outbox": "django-reliable-outbox",
 }
+#: The prefix of the `writer` rows that have their own table.
+_DJANGO_PRODUCER = "Django: "
 #: The backlog rows of the headline figures: title, suite and variant.
 _BACKLOG_HEADLINES = (
     ("Consumer with `database=`, SQLAlchemy", "consumer", "SQLAlchemy: `database=`"),
@@ -61,10 +64,14 @@ def markdown(results: dict[str, Any], suite: str) -> Iterator[str]:
         extent = f"{found['rounds']} rounds of the writes, on tables of {found['events']:,} rows, and one seed"
     elif suite == "recovery":
         yield from _format(_delay_table(shown))
+    elif suite == "writer":
+        yield from _writer_tables(shown)
     elif suite in _GROUPED:
         yield "\n\n".join("\n".join(_format(rows)) for rows in _group_tables(variants))
     else:
         yield from _format(_plain_table(variants, _COLUMNS.get(suite, _DEFAULT_COLUMNS)))
+    if suite == "steady":
+        yield _against_peer(shown)
     common = _setting_items(results)
     differences = ", ".join(item for item in _setting_items(found.get("environment", results)) if item not in common)
     environment = f" with {differences}" if differences else ""
@@ -129,6 +136,15 @@ def _three_way_table(variants: list[dict[str, Any]], *, baseline: str, peer: str
     return rows
 
 
+def _writer_tables(variants: list[dict[str, Any]]) -> Iterator[str]:
+    producers = _django_producers(variants)
+    others = [_with_one_range(variant) for variant in variants if variant not in producers]
+    yield from _format(_plain_table(others, _DEFAULT_COLUMNS))
+    if producers:
+        yield ""
+        yield from _format(_producer_table(producers))
+
+
 def _recorded_tables(variants: list[dict[str, Any]]) -> Iterator[str]:
     """Yield a table each for the one-row transactions, the single statements and the seed."""
     *writes, seed = variants
@@ -170,31 +186,93 @@ def _setting_items(results: dict[str, Any]) -> list[str]:
 
 
 def first(results: dict[str, Any]) -> Iterator[str]:
-    """Yield the headline figures as Markdown: steady load, then a backlog."""
+    """Yield the headline figures as Markdown: the producer's cost, steady load, then a backlog."""
     suites = results["suites"]
     if not suites.keys() >= {"steady", "consumer", "relay"}:
         yield NOT_MEASURED
         return
+    sources = {}
+    if producers := _django_producers(suites.get("writer", {}).get("sides", [])):
+        yield from _format(_producer_table(producers))
+        yield ""
+        sources["Producer"] = "writer"
     yield from _format(_steady_headlines(suites["steady"]["sides"]))
     yield ""
-    backlog = [["Backlog (higher is better)", "Events per second", "Ratio"]]
+    backlog = [["Backlog (higher is better)", "Events per second", "Ratio (range)"]]
     for title, suite, label in _BACKLOG_HEADLINES:
         [variant] = [variant for variant in suites[suite]["sides"] if variant["what"] == label]
         backlog.append([title, f"{variant['events_per_second']['median']:,}", _headline_ratio(variant["ratio"])])
     yield from _format(backlog)
-    yield "\nEach ratio is to hand-written code, with its range over the rounds."
+    sources |= {"Steady load": "steady", "Backlog": "consumer"}
+    origins = " ".join(f"{title}: {_origin(results, suite)}." for title, suite in sources.items())
+    yield f"\nFigures are medians, and each ratio is to hand-written code. {origins}"
+
+
+def _origin(results: dict[str, Any], suite: str) -> str:
+    found = results["suites"][suite]
+    commit = found.get("environment", results)["versions"]["commit"]
+    return f"{found['rounds']} rounds on commit {commit}"
+
+
+def _django_producers(variants: list[dict[str, Any]]) -> list[dict[str, Any]]:
+    return [variant for variant in variants if variant["what"].startswith(_DJANGO_PRODUCER)]
+
+
+def _producer_table(variants: list[dict[str, Any]]) -> list[list[str]]:
+    """Return each variant's duration, and what it adds to that of the first."""
+    rows = [["Producer's transaction in Django", "Duration", "Added by the event"]]
+    baseline_ms = 1000 / variants[0]["events_per_second"]["median"]
+    for variant in variants:
+        name = variant["what"].removeprefix(_DJANGO_PRODUCER)
+        if "events_per_second" not in variant:
+            rows.append([name, variant["note"], ""])
+            continue
+        duration_ms = 1000 / variant["events_per_second"]["median"]
+        added = "" if variant["role"] == "baseline" else f"{duration_ms - baseline_ms:.2f} ms"
+        rows.append([name, f"{duration_ms:.2f} ms", added])
+    return rows
 
 
 def _steady_headlines(variants: list[dict[str, Any]]) -> list[list[str]]:
     """Return one row per figure and rate, and one column per entry of `_STEADY_HEADLINES`."""
     by_label = {variant["what"]: variant for variant in variants}
-    rates = dict.fromkeys(label.partition(" ")[0] for label in by_label)
-    rows = [["Steady load (lower is better)", *_STEADY_HEADLINES.values()]]
-    for title, key in ("CPU time", "cpu_ratio"), ("Latency", "latency_ratio"):
-        for rate in rates:
-            ratios = [by_label[f"{rate} per second: {name}"][key] for name in _STEADY_HEADLINES]
-            rows.append([f"{title}, {rate} per second", *map(_headline_ratio, ratios)])
-    return rows
+    cpu_rows = []
+    latency_rows = []
+    for rate in _rates(variants):
+        columns = [by_label[f"{rate} per second: {name}"] for name in _STEADY_HEADLINES]
+        cpu_rows.append([f"CPU time per event, {rate} per second", *(_cpu_cell(each, rate) for each in columns)])
+        latency_rows.append(
+            [f"Latency, {rate} per second", *(_time(each, "p50_ms", "latency_ratio") for each in columns)]
+        )
+    return [["Steady load (lower is better)", *_STEADY_HEADLINES.values()], *cpu_rows, *latency_rows]
+
+
+def _rates(variants: list[dict[str, Any]]) -> list[int]:
+    return list(dict.fromkeys(int(variant["what"].partition(" ")[0]) for variant in variants))
+
+
+def _cpu_cell(variant: dict[str, Any], rate: int) -> str:
+    percent = variant["cpu_ms"] * rate / 10
+    return f"{_time(variant, 'cpu_ms', 'cpu_ratio')}, {percent:.0f}% of a core"
+
+
+def _time(variant: dict[str, Any], figure: str, ratio: str) -> str:
+    milliseconds = f"{variant[figure]:.1f} ms"
+    if variant["role"] == "baseline":
+        return milliseconds
+    return f"{milliseconds} (ratio {variant[ratio]['median']:.2f})"
+
+
+def _against_peer(variants: list[dict[str, Any]]) -> str:
+    """Return a sentence that compares the CPU time of the two variants with Django's handler, round by round."""
+    by_label = {variant["what"]: variant for variant in variants}
+    ratios = []
+    for rate in _rates(variants):
+        ours = by_label[f"{rate} per second: outbox-consumer, Django"]["cpu_ratio"]["rounds"]
+        theirs = by_label[f"{rate} per second: django-reliable-outbox"]["cpu_ratio"]["rounds"]
+        ratio = spread([own / other for own, other in zip(ours, theirs, strict=True)])
+        ratios.append(f"{_headline_ratio(ratio)} at {rate} per second")
+    return f"\nWith the same handler, our CPU time divided by that of django-reliable-outbox is {', '.join(ratios)}."
 
 
 def _headline_ratio(ratio: dict[str, Any]) -> str:

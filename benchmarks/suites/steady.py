@@ -29,7 +29,7 @@ from benchmarks.workload.wallet import WALLETS, discrepancies
 #: Additional server settings. A visit by autovacuum would be charged to whichever library is running.
 POSTGRES_SETTINGS = {"track_commit_timestamp": "on", "autovacuum": "off"}
 #: Maps events per second to the number of events. A wallet stores one commit time, so no number may exceed `WALLETS`.
-_EVENTS_BY_RATE = {2: 30, 20: 250, 200: 1000}
+_EVENTS_BY_RATE = {2: 20, 20: 200, 200: 1000}
 #: A p99 needs ten events above it.
 _MIN_EVENTS_FOR_P99 = 1000
 #: A producer or consumer that falls behind measures a backlog instead, which its row must show.

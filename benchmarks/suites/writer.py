@@ -3,25 +3,40 @@
 The UPDATE is issued through a loaded ORM object, a Session statement or psycopg. A second UPDATE is measured for
 comparison, as the minimum cost of an additional statement.
 
+A Django producer compares `record` with a plain INSERT, an ORM insert and django-reliable-outbox. It runs in that
+library's environment, and reports the median duration of a transaction. No relay runs.
+
 Variants alternate in short slices, because COMMIT latency varies with other disk activity.
 """
 
 from __future__ import annotations
 
+import json
 from collections.abc import Callable
+from dataclasses import replace
+from importlib.metadata import version
 
 import psycopg
 import sqlalchemy
 from sqlalchemy import text
 from sqlalchemy.orm import DeclarativeBase, Mapped, Session, mapped_column
 
-from benchmarks.harness.measure import Bench
+from benchmarks.harness.environments import Library, Unavailable
+from benchmarks.harness.measure import Bench, Measurement
+from benchmarks.harness.pipeline import deploy
+from benchmarks.suites.outboxes import DJANGO, OURS
 from outbox import Event, record
 from outbox.postgres import schema
 
 _DEBIT = text("UPDATE wallet SET balance = balance - :amount WHERE id = :id")
 _DEBIT_RAW = "UPDATE wallet SET balance = balance - %s WHERE id = %s"
 _SLICES = 5
+_PRODUCER = Library("benchmarks.workload.producer_django")
+#: This project's code comes from the checkout, and `record` needs these packages beside the driver.
+_PEER_AND_OURS = replace(DJANGO, packages=(*DJANGO.packages, f"msgspec=={version('msgspec')}", "uuid-utils"))
+_PEER = "django-reliable-outbox"
+#: The roles of the Django producer's variants, other than "peer".
+_ROLES = {"no event": "baseline", "`record`": ""}
 
 
 class _Base(DeclarativeBase):
@@ -72,6 +87,22 @@ def run(bench: Bench) -> None:
                             transaction(n, extra)
                         measurement.events = count
     engine.dispose()
+    _measure_django(bench, count * _SLICES)
+
+
+def _measure_django(bench: Bench, count: int) -> None:
+    """Measure the Django producer. If the other library cannot be installed, its row has a note."""
+    missing = []
+    with deploy(bench, OURS) as pipeline:
+        environment = pipeline.environment
+        try:
+            environment = _PEER_AND_OURS.environment(environment["DATABASE_URL"], bench.valkey)
+        except Unavailable as error:
+            missing.append(Measurement(f"Django: {_PEER}", "peer", note=str(error)))
+        medians = json.loads(_PRODUCER.call(environment, str(count)))
+    for name, seconds in medians.items():
+        bench.measurements.append(Measurement(f"Django: {name}", _ROLES.get(name, "peer"), count, count * seconds))
+    bench.measurements.extend(missing)
 
 
 def _debit(connection: Session | psycopg.Connection, n: int) -> None:

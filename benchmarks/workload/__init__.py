@@ -3,6 +3,7 @@
 The adapters share `wallet` and `cli`, and the handlers in `service`, `service_async` and `service_django`. The variants
 of the ``consumer`` suite share `handlers`.
 `with_ours` and `jobs_ours` are this project's adapters, and `store` is the consumer of the ``tables`` suite.
-`kept_copy` is the consumer of ``copies``, and `declared` is the producer of ``declarations``.
+`kept_copy` is the consumer of ``copies``, `declared` is the producer of ``declarations``, and `producer_django` is
+one of ``writer``.
 `flow` has the producer and the consumers of the ``recovery`` suite, and `mixes` is the consumer of ``sharing``.
 """

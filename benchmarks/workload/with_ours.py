@@ -1,10 +1,12 @@
 """Adapter for this project. By default, the consumer has ``database=`` and its handler opens a session.
 
-The environment variable FORM selects another handler, and GROUP another name for the consumer.
+The environment variable FORM selects another handler, and GROUP another name for the consumer. With TOPICS, the
+events go to that many topics in turn.
 """
 
 from __future__ import annotations
 
+import itertools
 import os
 import time
 from collections.abc import Callable, Iterable, Sequence
@@ -19,7 +21,8 @@ from outbox.postgres import schema
 
 _DATABASE = os.environ["DATABASE_URL"]
 _NAME = os.environ.get("GROUP", "wallet")
-_TOPICS = ["payments"]
+_TOPICS = ["payments", *(f"topic-{number}" for number in range(1, int(os.environ.get("TOPICS", "1"))))]
+_TOPIC_CYCLE = itertools.cycle(_TOPICS)
 _TYPE = "payment.received"
 #: Stands for a call to another service.
 _WAIT_SECONDS = 0.01
@@ -129,9 +132,8 @@ def _record(chunks: Iterable[list[cli.Event]], before_commit: Callable[[], None]
 
 def _event(event: cli.Event) -> Event:
     kind = _TYPE if event.version is None else "wallet.changed"
-    return Event(
-        topic="payments", type=kind, payload=event.payload, key=event.wallet, version=event.version, id=event.id
-    )
+    topic = next(_TOPIC_CYCLE)
+    return Event(topic=topic, type=kind, payload=event.payload, key=event.wallet, version=event.version, id=event.id)
 
 
 def _relay() -> None:

@@ -120,15 +120,26 @@ def test_steady_load_compares_cpu_time_and_latency_instead_of_rates() -> None:
     lines = "\n".join(manual.markdown(published | {"suites": {"steady": steady_suite()}}, "steady")).splitlines()
     assert lines[0] == "|  | CPU | CPU ratio | p50 | latency ratio | WAL | Redis commands |"
     assert lines[3] == "| 20 per second: outbox-consumer | 6 ms | 2 (1.5 to 3) | 4 ms | 0.5 | 1,000 B | 9 |"
+    assert lines[7].endswith("django-reliable-outbox is 0.75 (0.75 to 0.75) at 20 per second.")
 
 
-def test_headline_figures_show_steady_load_before_the_backlog() -> None:
-    suites = {"steady": steady_suite(), "consumer": {"sides": []}, "relay": {"sides": []}}
+def test_headline_figures_give_times_and_shares_of_a_core_beside_the_ratios() -> None:
+    producers = [
+        Measurement("Django: no event", "baseline", 100, 0.1),
+        Measurement("Django: `record`", "", 100, 0.125),
+    ]
+    suites = {
+        "writer": {"sides": summary([producers]), "rounds": 1},
+        "steady": steady_suite() | {"environment": {"versions": {"commit": "bbbbbbbb"}}},
+        "consumer": {"sides": [], "rounds": 6},
+        "relay": {"sides": []},
+    }
     for _, suite, label in manual._BACKLOG_HEADLINES:
         row = {"what": label, "events_per_second": report.spread([1200]), "ratio": report.spread([0.9, 0.96, 1.1])}
         suites[suite]["sides"].append(row)
-    lines = "\n".join(manual.first({"suites": suites})).splitlines()
-    assert lines[0].endswith("| With SQLAlchemy | With Django | django-reliable-outbox |")
-    assert lines[2] == "| CPU time, 20 per second | 2.00 (1.50 to 3.00) | 3.00 (2.25 to 4.50) | 4.00 (3.00 to 6.00) |"
-    assert lines[3] == "| Latency, 20 per second | 0.50 (0.50 to 0.50) | 1.00 (1.00 to 1.00) | 2.00 (2.00 to 2.00) |"
-    assert "| Relay | 1,200 | 0.96 (0.90 to 1.10) |" in lines
+    markdown = "\n".join(manual.first({"suites": suites, "versions": {"commit": "aaaaaaaa"}}))
+    assert "| `record` | 1.25 ms | 0.25 ms |" in markdown
+    assert "20 per second | 3.0 ms, 6% of a core | 6.0 ms (ratio 2.00), 12% of a core |" in markdown
+    assert "| Latency, 20 per second | 8.0 ms | 4.0 ms (ratio 0.50) |" in markdown
+    assert "| Relay | 1,200 | 0.96 (0.90 to 1.10) |" in markdown
+    assert markdown.endswith("Steady load: 3 rounds on commit bbbbbbbb. Backlog: 6 rounds on commit aaaaaaaa.")

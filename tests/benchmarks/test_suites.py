@@ -131,9 +131,9 @@ def test_idle_counts_are_per_minute(bench: Bench, monkeypatch: pytest.MonkeyPatc
     monkeypatch.setattr(idle, "_IDLE_SECONDS", 0.5)
     monkeypatch.setattr(pipeline, "_STALL_SECONDS", 60)
     idle.run(bench)
-    [measurement] = bench.measurements
-    assert measurement.details["redis_commands_per_minute"] == pytest.approx(120 * measurement.events)
-    assert measurement.details["cpu_seconds_per_minute"] > 0
+    for measurement in bench.measurements:
+        assert measurement.details["redis_commands_per_minute"] == pytest.approx(120 * measurement.events)
+        assert measurement.details["cpu_seconds_per_minute"] > 0
     assert_labels_match_recorded_results(bench, "idle")
 
 
@@ -178,12 +178,13 @@ def test_growth_is_measured_in_pairs(bench: Bench) -> None:
     assert {(small.role, large.role) for small, large in pairs} == {("baseline", "")}
 
 
+@pytest.mark.usefixtures("_failing_pip")
 @pytest.mark.parametrize("suite", [relay, writer])
 def test_every_recorded_variant_is_measured(bench: Bench, monkeypatch: pytest.MonkeyPatch, suite: ModuleType) -> None:
     monkeypatch.setattr(writer, "_SLICES", 1)
     suite.run(bench)
     assert_labels_match_recorded_results(bench, suite.__name__.removeprefix("benchmarks.suites."))
-    assert all(measurement.rate for measurement in bench.measurements)
+    assert all(measurement.rate or "no distribution" in measurement.note for measurement in bench.measurements)
 
 
 def test_copies_measures_each_phase_of_a_kept_copy_and_a_replica() -> None:
