@@ -24,7 +24,7 @@ from benchmarks.suites import outboxes
 from benchmarks.suites.outboxes import CONSUMING, OURS, PUBLISHING, Variant
 
 _STARTS = 15
-_BACKLOGS = {PUBLISHING: 50_000, CONSUMING: 1_500}
+_BACKLOGS = {PUBLISHING: 50_000, CONSUMING: 4_000}
 _NAMES = ("this checkout", "other checkout")
 
 
