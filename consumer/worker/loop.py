@@ -295,7 +295,6 @@ class Worker:
     def _iterate(self) -> Counter[Outcome]:
         self._redis_unavailable = False
         self._processor.reporter.summarize()
-        self._reclaim_jobs()
         if self._stopping.is_set():
             return Counter()
         self._periodic.run_due()
@@ -320,17 +319,6 @@ class Worker:
             self._release(*State)
         elif isinstance(error, DatabaseUnavailable):
             self._deliveries.retract()
-
-    def _reclaim_jobs(self) -> None:
-        """Reclaim abandoned jobs in every queue, even if this worker is paused or its own queues are unusable.
-
-        A failure does not abort the iteration, because other servers may be available.
-        """
-        try:
-            self._transport.reclaim_when_due()
-        except TransportError as error:
-            _log.debug("could not reclaim abandoned jobs: %s", error)
-            self._redis_unavailable = self._stopping.is_set() and isinstance(error, TransportUnavailable)
 
     def _update_heartbeat(self) -> None:
         if problem := self._subscription.problem:

@@ -17,7 +17,11 @@ from consumer.worker.outboxes import POLL_SECONDS, RESTING_POLL_SECONDS
 from consumer.worker.parts import Parts
 from consumer.worker.relay_watch import WATCH_SECONDS, RelayWatch, log_unpublished_topics
 from consumer.worker.restores.checkpoints import CHECKS_PER_TAKEOVER
+from outbox.errors import TransportError
+from outbox.loggers import Logger
 from outbox.scheduler import Scheduler, Timer
+
+_log = Logger("consumer.worker")
 
 
 class PeriodicWork:
@@ -30,6 +34,8 @@ class PeriodicWork:
     def __init__(self, context: WorkerContext, parts: Parts, started: Callable[[], None]) -> None:
         self._parts = parts
         self._pace = context.pace
+        self._transport = context.transport
+        self._stopping = context.stopping
         self._scheduler = Scheduler()
         every = self._scheduler.every
         paced = partial(self._scheduler.paced, context.pace)
@@ -40,6 +46,7 @@ class PeriodicWork:
         check_seconds = takeover_seconds / CHECKS_PER_TAKEOVER
         resting_verification_seconds = 12 * takeover_seconds  # a minute by default
 
+        every(0, self._reclaim_jobs)
         every(INTERVAL_SECONDS, maintenance.maintain_partitions, Timer(inherited))
         self._discovery = paced(POLL_SECONDS, parts.outboxes.discover, resting_seconds=RESTING_POLL_SECONDS)
         every(0, parts.subscription.refresh)  # validates the settings before anything is purged
@@ -96,6 +103,18 @@ class PeriodicWork:
         self._parts.peers.read_soon()
         self._parts.lost_events.rewind()
         self._screening.trigger()
+
+    def _reclaim_jobs(self) -> None:
+        """Reclaim abandoned jobs in every queue, even if this worker is paused or its own queues are unusable.
+
+        A failure does not abort the iteration, because other servers may be available.
+        """
+        try:
+            self._transport.reclaim_when_due()
+        except TransportError as error:
+            if self._stopping.is_set():  # further calls would delay the shutdown by another timeout
+                raise
+            _log.debug("could not reclaim abandoned jobs: %s", error)
 
     def _rest(self) -> None:
         if self._pace.is_resting and not self._parts.checkpointer.stay_active():
