@@ -17,13 +17,14 @@ documented in docs/reference/doctor.md. The server checks are shared with the co
 - `preflight`: running the checks at startup.
 """
 
+from typing import TYPE_CHECKING
+
 from outbox.diagnostics.findings import Finding, error, ok, warning
 from outbox.doctor.clock_checks import clocks
 from outbox.doctor.examination import Examination, connect
 from outbox.doctor.findings import TRANSACTION_SECONDS, Limits, dangerous
 from outbox.doctor.function_checks import check_functions
 from outbox.doctor.postgres_checks import check_grants
-from outbox.doctor.relay import examine
 
 __all__ = [
     "TRANSACTION_SECONDS",
@@ -40,3 +41,15 @@ __all__ = [
     "ok",
     "warning",
 ]
+
+if TYPE_CHECKING:
+    from outbox.doctor.relay import examine
+else:
+
+    def __getattr__(name: str) -> object:
+        """Import on first use, because a worker needs the shared checks but not the relay's."""
+        if name != "examine":
+            raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
+        from outbox.doctor.relay import examine
+
+        return examine

@@ -228,12 +228,14 @@ _UNUSED_BY_PLAIN_WORKER = {
     "alembic",
     "rich",
     "consumer.cli.application",
+    "consumer.copies.changes",
     "consumer.copies.resync",
     "consumer.dashboard",
     "consumer.operations.reconcile",
     "outbox.cli.application",
     "outbox.diagnostics.monitoring",
     "outbox.operations",
+    "outbox.relay",
 }
 
 

@@ -17,7 +17,6 @@ from typing import Any, NamedTuple, TypeVar, cast
 import psycopg
 import sqlalchemy
 
-from consumer.copies.changes import apply_changes
 from consumer.handlers import Registered
 from consumer.ledger import Connection, InsertResult, Ledger
 from consumer.ledger.bound_values import has_bound_values
@@ -191,6 +190,8 @@ class JoinedTransactions(Transactions):
         driver = self._driver
         assert driver is not None
         if handler.copy:
+            from consumer.copies.changes import apply_changes  # most consumers keep no copy
+
             driver.is_reused = True
             return CopyInvocation(partial(apply_changes, handler.copy, self._ledger, self.raw))
         catalog = self._catalog.current(self.raw)
