@@ -63,13 +63,17 @@ def main() -> int:
             MACHINES[name].sandbox = Sandbox(*servers, MACHINES[name].prepare)
         while any(steps[name] < options.steps for name in names):
             for name in names:
-                done, failure = run(MACHINES[name], number, options.as_found)
+                done, failure = run(MACHINES[name], number, as_found=True)
                 steps[name] += done
                 if failure:
                     print(f"{name}: guarantee violated after {steps[name]} steps\n{failure}")
                     print(f"To reproduce: make models ARGS='--only {name} --steps 1 --seed {number}'", flush=True)
                     if options.record:
                         record("models", {f"{name} steps": steps[name], "violations": 1})
+                    if not options.as_found:
+                        print("Minimizing the steps, which can take an hour ...", flush=True)
+                        _, minimized = run(MACHINES[name], number, as_found=False)
+                        print(minimized or "The violation did not recur, so it depends on timing.")
                     return 1
             number += 1
             summary = ", ".join(f"{name} {steps[name]}" for name in names)
