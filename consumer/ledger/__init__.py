@@ -18,7 +18,7 @@
 * `schedules`: the progress of periodic jobs (``consumer_schedules``).
 * `admission`: tasks that are unique or expire (``consumer_unique_calls``).
 * `session`: settings and identity of the database session.
-* `catalog`: deferrable constraints and functions of the application.
+* `catalog`: the application's deferrable constraints and writing functions, and a worker's cache of them.
 * `advisory_locks`: keeps the application's session locks until the event's commit.
 * `operator`: the queries and changes of the commands and the dashboard.
 * `roles`: privileges.

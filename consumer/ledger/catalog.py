@@ -10,7 +10,7 @@ from outbox.scheduler import Timer
 #: Age at which a `Catalog` is out of date. Until then, a new deferred constraint fails the event at its real commit.
 _MAX_AGE_SECONDS = 10.0
 #: Interval for `CatalogCache.refresh`. The margin allows for a blocking read, which delays it by up to a second.
-REFRESH_SECONDS = 8.0
+CATALOG_REFRESH_SECONDS = 8.0
 
 #: The transaction and each open savepoint hold one such lock once they, or a savepoint inside them, have written or
 #: locked a row. Reading pg_locks briefly blocks the server's lock manager, so keep this off an event's usual path.
@@ -72,6 +72,9 @@ class CatalogCache:
     def refresh(self, connection: Connection) -> None:
         self._catalog = read_catalog(connection)
         self._expiry.reset(_MAX_AGE_SECONDS)
+
+    def expire(self) -> None:
+        self._expiry.trigger()
 
 
 def read_catalog(connection: Connection) -> Catalog:

@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 import copy
+import math
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import AbstractContextManager, closing, contextmanager, nullcontext, suppress
+from contextlib import AbstractContextManager, closing, contextmanager, nullcontext
 from typing import Final
 
 import psycopg
@@ -267,10 +268,17 @@ class Processor:
         """Whether handlers run on the application's connections."""
         return self._consumer.database is not None and bool(self._consumer.transactional_functions)
 
-    def refresh_catalog(self) -> None:
-        """Read the system catalogs between events, so that no joined handler waits for that."""
-        with suppress(DatabaseUnavailable):  # the next event then reads them on the application's connection
+    def refresh_catalog(self) -> float | None:
+        """Read the system catalogs between events, so that no joined handler waits for that. It is a periodic task.
+
+        After a failure, the next event reads the catalogs itself, on the application's connection.
+        """
+        try:
             self.gateway.query(self._catalog.refresh)
+        except DatabaseUnavailable as error:
+            if isinstance(error.__cause__, psycopg.errors.InsufficientPrivilege):
+                return math.inf  # the server logs each denial
+        return None
 
     @contextmanager
     def transaction(self) -> Iterator[Connection]:

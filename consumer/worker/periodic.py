@@ -1,6 +1,8 @@
 """The list of a worker's periodic work, and the findings that make some of it due early.
 
-`Renewal` lists the work that continues in other threads during a handler call.
+A task with an interval of 0 runs in every iteration, unless it returns a delay. The checks that belong to a fetch
+(pauses, retries, expired claims and lanes) and the status report keep their own timers. `Renewal` lists the work that
+continues in other threads during a handler call.
 """
 
 from __future__ import annotations
@@ -8,7 +10,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from functools import partial
 
-from consumer.ledger.catalog import REFRESH_SECONDS
+from consumer.ledger.catalog import CATALOG_REFRESH_SECONDS
 from consumer.worker.context import WorkerContext
 from consumer.worker.deliveries import FETCHED, FINISHED, RUNNING
 from consumer.worker.maintenance import INTERVAL_SECONDS, Maintenance
@@ -44,7 +46,7 @@ class PeriodicWork:
         inherited = context.state.maintenance_due  # from the process that this one replaces
         takeover_seconds = context.settings.takeover_seconds
         check_seconds = takeover_seconds / CHECKS_PER_TAKEOVER
-        resting_verification_seconds = 12 * takeover_seconds  # a minute by default
+        resting_check_seconds = 12 * takeover_seconds  # a minute by default
 
         every(0, self._reclaim_jobs)
         every(INTERVAL_SECONDS, maintenance.maintain_partitions, Timer(inherited))
@@ -60,14 +62,14 @@ class PeriodicWork:
         every(WATCH_SECONDS, log_unpublished).reset(WATCH_SECONDS)
         every(0, parts.processor.check_database)
         if parts.processor.is_joined:
-            every(REFRESH_SECONDS, parts.processor.refresh_catalog).reset(REFRESH_SECONDS)
+            every(CATALOG_REFRESH_SECONDS, parts.processor.refresh_catalog).reset(CATALOG_REFRESH_SECONDS)
         if parts.copies:
             every(0, parts.copies.check_tables)
         every(POLL_SECONDS, OrderGuard(context.consumer, parts.outboxes).check)
         every(0, started)
-        every(takeover_seconds / 2, self._rest)
-        self._verification = paced(check_seconds, self._verify, resting_seconds=resting_verification_seconds)
-        every(0, self._recover)
+        every(takeover_seconds / 2, self._stay_active)
+        self._verification = paced(check_seconds, self._verify_checkpoints, resting_seconds=resting_check_seconds)
+        every(0, self._recover_crashed)
         every(0, parts.expiry.run)
         every(0, parts.deliveries.acknowledge_when_due)
         self._screening = paced(check_seconds, self._screen_fetched, resting_seconds=takeover_seconds)
@@ -116,18 +118,18 @@ class PeriodicWork:
                 raise
             _log.debug("could not reclaim abandoned jobs: %s", error)
 
-    def _rest(self) -> None:
+    def _stay_active(self) -> None:
         if self._pace.is_resting and not self._parts.checkpointer.stay_active():
             self._pace.wake()
 
-    def _verify(self) -> None:
+    def _verify_checkpoints(self) -> None:
         parts = self._parts
         # With concurrency, a running delivery may have committed on a server that has since been replaced.
         parts.checkpointer.verify(has_unacknowledged=parts.deliveries.has(FINISHED, RUNNING))
         parts.outboxes.drop_retired()
         parts.subscription.refresh()
 
-    def _recover(self) -> float:
+    def _recover_crashed(self) -> float:
         self._screening.trigger()  # recovered deliveries do not pass through a fetch
         return self._parts.recovery.recover()
 

@@ -285,6 +285,7 @@ class JoinedTransactions(Transactions):
         return unsent
 
     def _note_failure(self, error: psycopg.Error, invocation: JoinedInvocation | None) -> None:
+        self._catalog.expire()  # the commit may have met a new deferred constraint, which the retry must know
         if errors.sqlstate(error) == _NOT_PREPARED:  # psycopg deallocates all after DROP, ALTER or ROLLBACK
             self._scripts.may_prepare = False
         if invocation:

@@ -142,9 +142,11 @@ def test_event_after_a_pause_costs_no_more(counted):
 def test_constraint_that_is_added_during_a_pause_is_checked(counted, monkeypatch, can_refresh):
     def refresh(cache, connection):
         if isinstance(connection, psycopg.Connection) and not can_refresh:  # the consumer's own
+            denials.append(cache)
             raise psycopg.errors.InsufficientPrivilege
         original(cache, connection)
 
+    denials = []
     original = CatalogCache.refresh
     monkeypatch.setattr(CatalogCache, "refresh", refresh)
     counted.bank.connection.execute("CREATE TABLE postings (wallet int REFERENCES wallets DEFERRABLE)")
@@ -152,6 +154,9 @@ def test_constraint_that_is_added_during_a_pause_is_checked(counted, monkeypatch
     counted.cost_of(1)
     assert ("pg_constraint" in counted.protocol) is not can_refresh
     assert "SET CONSTRAINTS" in counted.protocol
+    denials.clear()
+    rest(counted, 10)
+    assert not denials
 
 
 @pytest.mark.long
