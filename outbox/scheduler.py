@@ -174,6 +174,6 @@ class Scheduler:
                 work.reset()
 
     def run_due(self) -> None:
-        """Run the work that is due. If some raises, the rest stays due, and so does the function that raised."""
+        """Run the work that is due. If a function raises, it stays due, and so does the work after it."""
         for work in self._work:
             work.run_due()

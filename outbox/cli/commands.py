@@ -255,7 +255,7 @@ def run_migrate(
 
 
 def _maintain_recorded_tables(connection: Connection, schema: str) -> Iterator[Finding]:
-    """Maintain the tables, and report what remains. It does not know their consumers."""
+    """Maintain the recorded tables, and report the remaining problems, except those that depend on consumers."""
     from outbox.diagnostics.findings import warning
     from outbox.diagnostics.judge.tables import table_problems
     from outbox.store.recorded_tables import recorded_tables

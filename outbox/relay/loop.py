@@ -203,7 +203,7 @@ class Relay:
             self._context.heartbeat.record_success()
 
     def run_once(self) -> Counts:
-        """Run one iteration: check the markers if due, then seal and publish new events.
+        """Run one iteration: seal and publish new events, and do the periodic work that is due.
 
         Raises:
             psycopg.OperationalError: PostgreSQL is unavailable, or the tables are being restored.
@@ -249,7 +249,7 @@ class Relay:
         self._inspector.limit_rest()
 
     def _drain(self) -> None:
-        """Seal and publish until the outbox is drained or a stream check is due."""
+        """Seal and publish until the outbox is drained or the time slice has ended and the inspector is due."""
         deadline = self._context.slice_deadline()
         sealed = self._sealer.seal(1)
         if sealed:

@@ -85,7 +85,7 @@ class Sealer:
             self.window = replace(self.window, prev=self.window.snap, open=False)
         started = clock.monotonic()
         count_queue = self._sleeper.wants_queue_length
-        poll = windows.poll(connection, self.window, max_rows, max_bytes, count_queue, self._seal_with_poll())
+        poll = windows.poll(connection, self.window, max_rows, max_bytes, count_queue, self._batch_for_poll())
         self.window = poll.window
         if poll.queued_commits is not None:
             self._sleeper.record_queue_length(poll.queued_commits, clock.monotonic() - started)
@@ -93,10 +93,11 @@ class Sealer:
             self._sleeper.release()
         return Page(poll.rows, poll.done, poll.token)
 
-    def _seal_with_poll(self) -> NextBatch | None:
+    def _batch_for_poll(self) -> NextBatch | None:
         """Return the batch that the next poll may seal, which saves a round trip.
 
-        Other polls usually find nothing, so they remain read-only. Only the relay can compute an event's lane.
+        Only a poll after a notification seals. The others usually find nothing, so they stay read-only. With lanes, no
+        poll seals, because only the relay can compute an event's lane.
         """
         if not self._sleeper.expects_events or self._context.settings.lanes:
             return None

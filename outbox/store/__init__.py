@@ -1,7 +1,7 @@
 """Producer-side SQL, by subject. Each module states its invariants.
 
 * `inserts`: the released names of `outbox.inserts`.
-* `windows`: reading new and sealed events.
+* `windows`: reading new and sealed events, and sealing a small window in the statement that reads it.
 * `wakeups`: asking producers for a notification.
 * `batches`: sealing and looking up batches.
 * `groups`, `pauses`: consumer group progress and paused streams.

@@ -315,7 +315,7 @@ class WindowQueries(Queries):
 
 @cache
 def _poll_statement(*, counts_queue: bool, seals: bool) -> str:
-    """Leave out the unused parts, because PostgreSQL checks their privileges and would log an empty INSERT too."""
+    """Omit the unused parts. PostgreSQL checks their privileges, and logs an INSERT even if it inserts no row."""
     statement = _POLL.replace("{queued}", QUEUED_COMMITS if counts_queue else "NULL")
     statement = statement.replace("{seal}", _SEAL if seals else "")
     return statement.replace("{token}", "(SELECT token::text FROM sealed)" if seals else "NULL")

@@ -1,7 +1,8 @@
 """The transport between the relay and consumers.
 
 * `protocol`, `types`, `naming`: the contract, its data types, and stream names.
-* `capabilities`: the optional features that a transport declares. `inert` has the defaults of some.
+* `capabilities`: the optional features that a transport declares.
+* `inert`: the defaults of those features that can simply do nothing.
 * `stream`, `queue`: the Redis implementations. `router` selects one by stream name.
 * `redis`: connections, cluster routing, scripts and ACL rules.
 * `shared_reads`: the periodic reads that share a round trip.

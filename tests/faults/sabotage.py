@@ -326,7 +326,7 @@ def publishes_before_it_seals() -> None:
         self._context.connect().execute("COMMIT")
 
     _patch(BatchQueries, "seal", seal_uncommitted)
-    _patch(sealer.Sealer, "_seal_with_poll", lambda _: None)
+    _patch(sealer.Sealer, "_batch_for_poll", lambda _: None)
     _patch(Publisher, "publish", publish_and_commit)
     _patch(loop, "_SEAL_AHEAD", 0)  # the sealing thread would join the open transaction
 

@@ -49,7 +49,9 @@ class StatusReporter:
         """
         paused_at = pause.since if pause else None
         state = paused, paused_topics, failing, paused_at
-        if isinstance(self._reports, NoReports) or not (self._timer.is_due() or state != self._state):
+        if isinstance(self._reports, NoReports):  # skip the queries too
+            return
+        if state == self._state and not self._timer.is_due():
             return
         consumer = self._consumer
         ledger = self._gateway.ledger

@@ -8,7 +8,7 @@ from typing import Any
 from outbox.scheduler import Timer
 from outbox.transport.redis.servers import Call, Servers
 
-#: Time for which the keys are read without EXISTS, after it has found one or failed. It would only add a round trip.
+#: After EXISTS finds a key or fails, it is skipped for this long, because it would only add a round trip.
 _RETRY_SECONDS = 60.0
 
 
