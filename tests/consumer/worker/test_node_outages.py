@@ -33,8 +33,14 @@ def failing(monkeypatch):
     """Maps a part of a key to the error that replaces the replies for that key. The commands do not run."""
     errors, run = {}, Server.run
 
+    def failure(key, command):
+        keys = [key]
+        if command[0] in (b"EVAL", b"EVALSHA"):  # one call can cover several streams
+            keys += command[3 : 3 + command[2]]
+        return next((error for part, error in errors.items() if any(part in str(each) for each in keys)), None)
+
     def run_or_fail(server, calls, then=()):
-        failures = [next((error for part, error in errors.items() if part in key), None) for key, _ in calls]
+        failures = [failure(*call) for call in calls]
         replies = iter(run(server, [call for call, error in zip(calls, failures, strict=True) if not error], then))
         return [*(error or next(replies) for error in failures), *replies]
 
