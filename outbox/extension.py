@@ -237,7 +237,7 @@ def consumer_extension() -> ConsumerExtension:
 
 @functools.cache
 def _load() -> ConsumerExtension:
-    reason = "the entry point group outbox.extensions is empty; reinstall with pip install . in your clone"
+    reason = "the entry point group outbox.extensions is empty; reinstall outbox-consumer in the same way as before"
     for entry_point in importlib.metadata.entry_points(group="outbox.extensions", name="consumer"):
         try:
             extension: ConsumerExtension = entry_point.load()

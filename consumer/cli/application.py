@@ -7,7 +7,7 @@ app = create_app(
     name="consumer",
     help="Idempotent consumer: every event takes effect exactly once.\n\nSet DATABASE_URL for PostgreSQL and"
     " REDIS_URL for Redis (or Valkey). Other settings are CONSUMER_… environment variables; see "
-    "docs/reference/settings.md.",
+    '"Settings" in the manual.',
     sections={
         "Setup": (setup.migrate, setup.roles),
         "Services": (services.run,),

@@ -242,13 +242,13 @@ def _lines(report: Report, consumer: Consumer) -> Iterator[str]:
         yield from _listed("unrestorable: their ledger rows were deleted, but not their versions", report.unrestorable)
         yield (
             "--repair cannot apply these events again; if their effects are lost, rebuild the data under a new "
-            "consumer name (docs/how-to/rebuild.md)"
+            'consumer name (see "Rebuild a read model" in the manual)'
         )
     if report.reused_ids:
         yield from _listed("reused: different events have the ID, and only one is processed", report.reused_ids)
         yield (
             "--repair cannot apply the other events; unless they repeat the same fact, record them again with new IDs "
-            "(docs/operations/replay.md#reused-ids)"
+            '(see "Replay and reconciliation > Reused IDs" in the manual)'
         )
     if report.before_start:
         yield f'{report.before_start:,} events were published before the consumer began with start="latest"'

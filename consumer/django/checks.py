@@ -40,7 +40,7 @@ def check_driver(**_: Any) -> list[CheckMessage]:
             "psycopg2 is installed, but Django uses psycopg 3, which outbox-consumer requires. Raw SQL with `IN %s`, "
             "and psycopg2's execute_values, fail on psycopg 3.",
             hint="Use `= ANY(%s)` with a list, and executemany, then uninstall psycopg2. To keep Django on psycopg2, "
-            "see docs/how-to/django.md#sites-on-psycopg2.",
+            'see "Django > Sites on psycopg2" in the manual.',
             id="outbox_consumer.W001",
         )
     ]

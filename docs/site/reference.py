@@ -402,20 +402,47 @@ def _prose(text: str) -> str:
     return _markdown("".join(parts))
 
 
+#: Messages cite a page's title, or "Title > Heading", because an installed package has no docs directory.
+MANUAL_CITATION = re.compile(r'"([^"]+)" in the manual')
+
+
 def _link_pages(text: str) -> str:
-    """Convert paths such as docs/glossary.md#heading to links titled after the page or heading."""
+    """Convert citations of the manual, and the paths in comments, such as docs/glossary.md#heading, to links."""
 
     def link(found: re.Match[str]) -> str:
         page = ROOT / found[1]
-        headings = re.findall(r"^#+ (.+)$", page.read_text(), re.MULTILINE)
-        anchor = (found[2] or "").removeprefix("#")
-        title = next(
-            (each for each in headings if re.sub(r"[^\w -]", "", each).lower().replace(" ", "-") == anchor), headings[0]
-        )
-        target = page.name if page.parent == PAGES else f"../{page.relative_to(ROOT / 'docs')}"
-        return f"[{title}]({target}{found[2] or ''})"
+        if found[2] is None:
+            return _link(page, None)
+        [heading] = [each for each in _headings(page) if _anchor(each) == found[2]]
+        return _link(page, heading)
 
-    return re.sub(r"\b(docs/[\w/-]+\.md)(#[\w-]+)?", link, text)
+    text = re.sub(r"\b(docs/[\w/-]+\.md)(?:#([\w-]+))?", link, text)
+    return MANUAL_CITATION.sub(lambda found: manual_link(found[1]), text)
+
+
+def manual_link(citation: str) -> str:
+    """Return a link to the cited page or section. Raise LookupError if the manual lacks it."""
+    title, _, heading = citation.partition(" > ")
+    for page in sorted((ROOT / "docs").rglob("*.md")):
+        headings = _headings(page)
+        if headings[:1] == [title] and (not heading or heading in headings):
+            return _link(page, heading or None)
+    raise LookupError(f"the manual has no heading {citation}")
+
+
+def _link(page: Path, heading: str | None) -> str:
+    target = page.name if page.parent == PAGES else f"../{page.relative_to(ROOT / 'docs')}"
+    if heading is None:
+        return f"[{_headings(page)[0]}]({target})"
+    return f"[{heading}]({target}#{_anchor(heading)})"
+
+
+def _headings(page: Path) -> list[str]:
+    return re.findall(r"^#+ (.+)$", page.read_text(), re.MULTILINE)
+
+
+def _anchor(heading: str) -> str:
+    return re.sub(r"[^\w -]", "", heading).lower().replace(" ", "-")
 
 
 #: Written by `make bench-publish`.

@@ -26,7 +26,8 @@ _CANNOT_NOTE = (
     "copies remains; grant it the role outbox_writer"
 )
 _AFTER_REPAIR = (
-    "kept copies now resync, but handlers get no event for the rows that the table has lost; see docs/how-to/rebuild.md"
+    "kept copies now resync, but handlers get no event for the rows that the table has lost; "
+    'see "Rebuild a read model" in the manual'
 )
 
 
@@ -49,7 +50,7 @@ def record_rows(
 ) -> None:
     """Record each existing row of a table with a new version, to fill or repair what handlers derive from it.
 
-    Every kept copy then resyncs; see docs/reference/kept-copies.md for the rows that this deletes.
+    Every kept copy then resyncs; see "Kept copies" in the manual for the rows that this deletes.
 
     The application can keep writing. Prints the number of rows and prompts for confirmation. Keeps pace with the
     slowest running consumer if REDIS_URL is set, and waits while the relay is behind or has paused the topic. If

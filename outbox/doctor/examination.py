@@ -51,7 +51,7 @@ class Examination:
             if _UNTRUSTED.search(str(failure)):
                 do = (
                     "Use the certificate's host name in REDIS_URL, and name its CA with ssl_ca_certs=FILE. If the "
-                    "provider publishes none, ssl_cert_reqs=none encrypts without verifying (docs/operations/tls.md)."
+                    'provider publishes none, ssl_cert_reqs=none encrypts without verifying (see "TLS" in the manual).'
                 )
             self._record_outage(error("redis-unavailable", f"a Redis request failed: {one_line(failure)}", do))
         except psycopg.Error as failure:
@@ -59,7 +59,7 @@ class Examination:
             if _UNTRUSTED.search(str(failure)):
                 do = (
                     "Use the certificate's host name in DATABASE_URL, and name its CA with sslrootcert=FILE "
-                    "(docs/operations/tls.md)."
+                    '(see "TLS" in the manual).'
                 )
             self._record_outage(error("database-unavailable", f"a PostgreSQL request failed: {one_line(failure)}", do))
         return None

@@ -48,7 +48,8 @@ _FUNCTIONS: Final = {
         _Functions(
             ("pg_current_wal_lsn()", "pg_walfile_name(pg_lsn)"),
             "the relay cannot read the timeline to detect a failover",
-            "After each failover, run `outbox new-epoch` before a relay starts (docs/operations/failover.md).",
+            "After each failover, run `outbox new-epoch` before a relay starts "
+            '(see "PostgreSQL failover, restore and move" in the manual).',
         ),
         _Functions(("pg_control_system()",), "the relay cannot distinguish clusters by their system identifier"),
         _Functions(

@@ -29,7 +29,7 @@ from outbox.text.formatting import format_duration
 
 _EXEMPT_ROLE = (
     "Run ALTER TABLE … DISABLE ROW LEVEL SECURITY on each, or give this role BYPASSRLS "
-    "(docs/operations/roles.md#row-level-security)."
+    '(see "Roles and ACLs > Row-level security" in the manual).'
 )
 
 

@@ -273,7 +273,7 @@ def check_scripts(router: Router, streams: Sequence[str], settings: RelaySetting
         refused.setdefault(one_line(reason).partition(", with args")[0], []).append(name)
     for reason, names in refused.items():
         what = f"the server refuses {', '.join(names)}: {reason}"
-        do = "Allow it for this user, or choose a service that supports it (docs/operations/hosted-services.md)."
+        do = 'Allow it for this user, or choose a service that supports it (see "Hosted services" in the manual).'
         if set(names) <= {"SUBSCRIBE"}:
             yield warning("redis-scripts", f"{what}; idle workers poll for jobs instead", do)
         else:

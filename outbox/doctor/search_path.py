@@ -42,5 +42,5 @@ def search_path_finding(current: str | None, branch: Branch, *, is_schema_set: b
         f"If the tables belong in public, set {variable}=public. To separate environments, give each its own "
         "database, or its own OUTBOX_SCHEMA, CONSUMER_SCHEMA and OUTBOX_KEY_PREFIX. With schemas, producers need "
         f"outbox.Writer(schema={current!r}), because record and enqueue write to public "
-        "(docs/reference/settings.md#schemas).",
+        '(see "Settings > Schemas" in the manual).',
     )

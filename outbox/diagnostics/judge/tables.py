@@ -10,8 +10,8 @@ from outbox.diagnostics.findings import Finding, error, warning
 from outbox.store.recorded_tables import RecordedTable
 from outbox.transport.readers import Readers
 
-_REMOVE_CONSUMERS: Final = "remove any consumers of the topic (docs/how-to/services.md)"
-_DERIVED_TABLES: Final = "tables that handlers derive keep missed deletions (docs/how-to/rebuild.md)"
+_REMOVE_CONSUMERS: Final = 'remove any consumers of the topic (see "Add and remove consumers" in the manual)'
+_DERIVED_TABLES: Final = 'tables that handlers derive keep missed deletions (see "Rebuild a read model" in the manual)'
 
 
 def table_problems(

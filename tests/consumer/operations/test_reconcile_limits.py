@@ -82,7 +82,7 @@ def test_unrestored_effects_stay_reported(services, reconcile, options, needed):
     reconcile(consumer, exit_code=0)
     services.database.db.execute("DELETE FROM effects; DELETE FROM processed_messages")
 
-    assert "rebuild.md" in reconcile(consumer, "--repair", exit_code=3)
+    assert "Rebuild a read model" in reconcile(consumer, "--repair", exit_code=3)
     assert set(outbox.ids(REPLAYED)) == {*ordered, *unordered} - {*expected}
     await_ledger_rows(services, 5 - len(expected))
     assert services.database.effects() == sorted(unordered)

@@ -151,5 +151,5 @@ def test_missing_extra_disables_metrics_and_is_named_on_import(monkeypatch: pyte
     assert create_metrics(settings) is None
     monkeypatch.delitem(sys.modules, "outbox.metrics")
     monkeypatch.delitem(sys.modules, "outbox.metrics.collector")
-    with pytest.raises(ImportError, match=r'`metrics` extra: run pip install "\.\[metrics\]"'):
+    with pytest.raises(ImportError, match=r'`metrics` extra: run pip install "prometheus-client'):
         importlib.import_module("outbox.metrics")
