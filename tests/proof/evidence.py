@@ -2,10 +2,13 @@
 
 from __future__ import annotations
 
+import ast
 import datetime
 import hashlib
 import json
+import re
 import subprocess
+import tomllib
 from pathlib import Path
 from typing import Any
 
@@ -16,26 +19,60 @@ RESULTS = ROOT / "docs/explanation/evidence.json"
 SOURCE = ("outbox", "consumer", "migrations", "pytest_outbox.py", "pyproject.toml")
 
 
-def _git(root: Path, *arguments: str) -> list[str]:
+def _git(root: Path, *arguments: str) -> str:
     result = subprocess.run(["git", *arguments], cwd=root, capture_output=True, text=True, check=True)
-    return result.stdout.splitlines()
+    return result.stdout
 
 
 def changed_source(commit: str, root: Path = ROOT) -> list[str]:
     """Return the source files that differ from the commit's, whether or not their changes are committed.
 
+    A file that differs only in its comments and docstrings is omitted.
+
     Raises:
         CalledProcessError: The repository does not have the commit.
     """
-    changed = _git(root, "diff", "--name-only", commit, "--", *SOURCE)
-    untracked = _git(root, "ls-files", "--others", "--exclude-standard", "--", *SOURCE)
-    return changed + untracked
+    changed = _git(root, "ls-files", "--others", "--exclude-standard", "--", *SOURCE).splitlines()
+    for line in _git(root, "diff", "--name-status", "--no-renames", commit, "--", *SOURCE).splitlines():
+        status, name = line.split("\t")
+        if status != "M" or not _has_same_code(root, commit, name):
+            changed.append(name)
+    return changed
+
+
+def _has_same_code(root: Path, commit: str, name: str) -> bool:
+    path = root / name
+    parse = _CODE_OF.get(path.suffix)
+    if parse is None:
+        return False
+    try:
+        return parse(_git(root, "show", f"{commit}:{name}")) == parse(path.read_text())
+    except (SyntaxError, tomllib.TOMLDecodeError):
+        return False
+
+
+def _python_code(text: str) -> str:
+    tree = ast.parse(text)
+    for node in ast.walk(tree):
+        is_definition = isinstance(node, ast.Module | ast.ClassDef | ast.FunctionDef | ast.AsyncFunctionDef)
+        if is_definition and ast.get_docstring(node) is not None:
+            del node.body[0]
+    return ast.dump(tree)
+
+
+def _without_comment_lines(text: str) -> list[str]:
+    """Omit the lines of SQL or Lua that are only a comment. Lua's block comments can enclose code, so they remain."""
+    return [line for line in text.splitlines() if not re.match(r"\s*--(?![\[\]])", line)]
+
+
+#: By a file's suffix, the function that returns its content without comments.
+_CODE_OF = {".py": _python_code, ".toml": tomllib.loads, ".lua": _without_comment_lines, ".sql": _without_comment_lines}
 
 
 def current_commit(root: Path = ROOT) -> str:
     """Return the abbreviated commit of the checkout, followed by ``-dirty`` if its source has changed."""
     try:
-        [commit] = _git(root, "rev-parse", "--short=8", "HEAD")
+        commit = _git(root, "rev-parse", "--short=8", "HEAD").strip()
         return f"{commit}-dirty" if changed_source(commit, root) else commit
     except (OSError, subprocess.CalledProcessError):
         return "unknown"

@@ -50,6 +50,48 @@ def test_changed_source_outdates_every_result(root, file, is_committed):
     assert all(file in problem for problem in found)
 
 
+PYTHON = '''"""Module."""
+class A:
+    """Class."""
+    async def f(self):
+        """Method."""
+        return "a"  # b
+'''
+EDITS = [
+    ("outbox/relay.py", PYTHON, "Module.", "Another\nmodule.", False),
+    ("outbox/relay.py", PYTHON, '    """Class."""\n', "", False),
+    ("outbox/relay.py", PYTHON, "Method", "Coroutine", False),
+    ("outbox/relay.py", PYTHON, "# b", "# c", False),
+    ("outbox/relay.py", PYTHON, '"a"', '"a # b"', True),
+    ("outbox/relay.py", PYTHON, "class A:", "class A", True),
+    ("outbox/add.lua", "-- a\nreturn 1\n", "-- a", "-- b\n  -- c", False),
+    ("outbox/add.lua", "-- a\nreturn 1\n", "-- a", "--[[ a", True),
+    ("outbox/add.lua", "-- a\nreturn 1\n", "return", "-- return", True),
+    ("outbox/schema.sql", "-- a\nSELECT '-- b';\n", "-- a", "-- c", False),
+    ("outbox/schema.sql", "-- a\nSELECT '-- b';\n", "-- b", "-- c", True),
+    ("pyproject.toml", 'version = "1"  # a\n', "# a", "# b", False),
+    ("pyproject.toml", 'version = "1"  # a\n', '"1"', '"2"', True),
+    ("outbox/page.html", "-- a\n", "a", "b", True),
+]
+
+
+@pytest.mark.parametrize(("file", "text", "old", "new", "is_outdated"), EDITS)
+def test_only_comments_and_docstrings_may_change_after_the_proofs(root, file, text, old, new, is_outdated):
+    (root / file).write_text(text)
+    commit_all(root)
+    results = passing_results(root)
+    (root / file).write_text(text.replace(old, new))
+    commit_all(root)
+    assert bool(list(release.problems(results, root))) == is_outdated
+
+
+def test_renamed_file_outdates_the_results(root):
+    results = passing_results(root)
+    (root / "outbox/relay.py").rename(root / "outbox/other.py")
+    commit_all(root)
+    assert len(list(release.problems(results, root))) == len(results)
+
+
 def test_results_of_uncommitted_source_are_refused_after_it_is_reverted(root):
     (root / "outbox/relay.py").write_text("changed")
     results = passing_results(root)
