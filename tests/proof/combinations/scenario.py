@@ -53,7 +53,8 @@ _LOG_TABLE = "CREATE TABLE logs (level text, action text); GRANT ALL ON logs TO 
 #: The warnings that each value justifies, besides those of a busy machine.
 _JUSTIFIED = {
     "slow": {"handler_slow"},
-    "hang": {"connection_dropped", "handler_slow", "renewal_suspended"},
+    # A slow call that ends before the deadline thread has noticed it is reported at its end instead.
+    "hang": {"connection_dropped", "handler_slow", "handler_slow_ended", "renewal_suspended"},
     "kill": {"process_died", "process_ended", "reload_waits"},
     # The server refuses the old password just before the new one is issued, which can fail an attempt at the fill.
     "token": {"renewal_suspended", "snapshot_failed", "resync_stalled"},
