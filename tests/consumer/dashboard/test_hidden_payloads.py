@@ -9,12 +9,14 @@ from urllib.parse import urlsplit
 
 import psycopg
 import pytest
+from typer.testing import CliRunner
 from werkzeug import Client
 
 from consumer import Consumer, Reject, Retry
 from consumer.dashboard import wsgi_app
 from consumer.dashboard.app import create_app
 from outbox import Event, record
+from outbox.cli import app as outbox_app
 from outbox.settings import DashboardSettings
 from tests.consumer.dashboard.test_job_lists import form
 from tests.consumer.dashboard.test_overview import sources
@@ -164,3 +166,14 @@ def test_error_of_a_kept_copy_is_hidden(path, hide):
     page = log_in(client(sources=sources(status), dashboard_hide_payloads=hide)).get(path).text
     assert "could not store" in page
     assert (SECRET in page) != hide
+
+
+@pytest.mark.long
+@pytest.mark.parametrize(("options", "status"), [([], 200), (["--hide-payloads"], 403)])
+def test_command_hides_payloads_on_request(monkeypatch, database_url, redis_url, dead_letters, options, status):
+    served = []
+    monkeypatch.setattr("consumer.dashboard.server.serve", lambda settings, _: served.append(settings))
+    environment = {"DATABASE_URL": database_url, "REDIS_URL": redis_url}
+    assert CliRunner().invoke(outbox_app, ["dashboard", *options], env=environment).exit_code == 0
+    browser = Client(wsgi_app(secret_key=KEY, authorize=lambda _: "write", settings=served[0]))
+    assert browser.get("/dead/wallet/1?payload=1").status_code == status

@@ -7,6 +7,7 @@ from datetime import timedelta
 
 import pytest
 import sqlalchemy
+from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
 from sqlalchemy.orm import Session
 
 from consumer import Consumer, Reject, Retry
@@ -186,3 +187,22 @@ def test_eager_task_has_the_context_of_its_call_and_not_of_the_commit(is_async):
         with context.bind(tenant="of the commit"):
             session.commit()
     assert seen == TENANTS
+
+
+def test_eager_task_has_the_context_of_enqueue_async():
+    seen = []
+
+    @Consumer("mail", queues=["mail"]).task
+    def send():
+        seen.append(context.get("tenant"))
+
+    async def request():
+        engine = create_async_engine("sqlite+aiosqlite://", poolclass=sqlalchemy.NullPool)
+        async with AsyncSession(engine) as session:
+            with context.bind(tenant="acme"):
+                await send.enqueue_async(session)
+            await session.commit()
+
+    with eager():
+        asyncio.run(request())
+    assert seen == ["acme"]
