@@ -625,5 +625,8 @@ class Consumer:
         return table.find(next(iter(topics)), type)
 
     def ignores(self, type: str) -> bool:
-        """Whether events of the type are acknowledged without doing anything, unless a kept copy receives them."""
+        """Whether events of the type are acknowledged without doing anything, unless a kept copy receives them.
+
+        An ignored `EventType` counts, although it applies only to its own topic.
+        """
         return type in self.handler_table.ignored_types()

@@ -220,7 +220,7 @@ class HandlerTable:
             self._store(topic, type, replace(handler, session=session, around=config.wrap(wrapper)))
 
     def unbound_types(self) -> list[str]:
-        """Return the types that are handled or ignored in any topic."""
+        """Return the types that are handled or ignored whatever their topic, because they were given as strings."""
         return [type for topic, type in (*self.entries, *self.ignored) if topic is None]
 
     def bound_types(self) -> list[tuple[str, str]]:
