@@ -102,6 +102,7 @@ class Relay:
         self._before_publishing = Scheduler()
         self._before_publishing.add(self._lease, self._partitions, self._inspector)
         self._after_publishing = Scheduler()
+        self._after_publishing.add(self._snapshots.scanner)
         self._after_publishing.add(self._describer, self._registrar, self._backfills, self._maintenance)
         self._sleep_error: Exception | None = None
         self._seal_thread = ThreadPoolExecutor(1, thread_name_prefix="outbox-seal")

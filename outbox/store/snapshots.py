@@ -66,6 +66,20 @@ _DELETE_OLDEST: Final = """
         ORDER BY floor DESC OFFSET {kept})
 """
 
+#: A scan is the transaction that holds the advisory lock, whose key pg_locks splits in two. Behind a pooler, nothing
+#: else identifies its backend.
+_IS_BLOCKING: Final = """
+    WITH locks AS MATERIALIZED (
+        SELECT * FROM pg_catalog.pg_locks
+        WHERE database = (SELECT oid FROM pg_catalog.pg_database WHERE datname = current_database()))
+    SELECT EXISTS (
+        SELECT FROM locks scan JOIN locks held USING (pid) JOIN locks awaited ON awaited.relation = held.relation
+        WHERE scan.locktype = 'advisory' AND scan.granted
+            AND (scan.classid::bigint << 32 | scan.objid::bigint) = hashtextextended({name}, 0)
+            AND held.granted AND NOT awaited.granted
+            AND awaited.locktype = 'relation' AND awaited.mode = 'AccessExclusiveLock')
+"""
+
 _READ: Final = """
     WITH chosen AS (
         SELECT min(floor) AS floor FROM {schema}.outbox_snapshots WHERE topic = {topic} AND floor >= {floor}
@@ -97,6 +111,7 @@ class Snapshots:
 
     def __init__(self, schema: str) -> None:
         self._schema = schema
+        self._scan_lock = f"{schema}.outbox_snapshots"
 
     def describe(self, connection: Connection, epoch: int, identity: str) -> tuple[dict[str, Recording], bool]:
         """Return the recorded tables by topic, and whether any snapshot is stored. Takes no lock on those tables."""
@@ -153,7 +168,7 @@ class Snapshots:
         names = {"topic": table.topic, "floor": floor, "reader": sql.SQL(table.reader)}
         with isolation.transaction(connection):
             lock = "SELECT pg_try_advisory_xact_lock(hashtextextended({name}, 0))"
-            [(is_alone,)] = self._execute(connection, lock, name=f"{self._schema}.outbox_snapshots")
+            [(is_alone,)] = self._execute(connection, lock, name=self._scan_lock)
             if not is_alone:
                 return None
             self._execute(connection, "SET LOCAL jit = off")
@@ -169,6 +184,11 @@ class Snapshots:
                 self._execute(connection, _TAKE_EMPTY, **names)
             self._execute(connection, _DELETE_OLDEST, kept=_KEPT_SNAPSHOTS, **names)
         return pages
+
+    def is_blocking(self, connection: Connection) -> bool:
+        """Return whether a statement such as ALTER TABLE waits for a `take` of another connection."""
+        [(is_blocking,)] = self._execute(connection, _IS_BLOCKING, name=self._scan_lock)
+        return bool(is_blocking)
 
     def read(self, connection: Connection, topic: str, floor: int, position: int) -> SnapshotPage | None:
         """Return the page that a `SnapshotRequest` asks for, if it is stored. Uses the primary key."""

@@ -44,11 +44,15 @@ class Background:
             watchdog.watch(connection, url=url)
             yield connection
 
+    def cancel(self) -> None:
+        """Cancel the task's statement, if it is executing one."""
+        if connection := self._connection:
+            with suppress(psycopg.Error):
+                connection.cancel_safe(timeout=_CANCEL_SECONDS)
+
     def close(self) -> None:
         """Cancel the task's statement, and wait briefly for the task to end."""
         self.is_closed = True
         if self._thread and self.is_running:
-            if connection := self._connection:
-                with suppress(psycopg.Error):
-                    connection.cancel_safe(timeout=_CANCEL_SECONDS)
+            self.cancel()
             self._thread.join(_CANCEL_SECONDS)

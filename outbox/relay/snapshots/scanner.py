@@ -1,11 +1,17 @@
 """Take and delete snapshots, one at a time, in a thread and on a connection of its own.
 
-Invariant: a scan is followed by a rest of `REST_FACTOR` times its duration, even if it fails. Whatever consumers
-request, a relay therefore scans for at most a fifth of the time.
+Invariants:
+
+* A scan is followed by a rest of `REST_FACTOR` times its duration, even if it fails. Whatever consumers request, a
+  relay therefore scans for at most a fifth of the time.
+* A scan is canceled if DDL waits for it, because the application's queries wait behind that DDL.
 """
 
 from __future__ import annotations
 
+import math
+from collections.abc import Callable
+from contextlib import suppress
 from functools import partial
 from typing import Final
 
@@ -25,6 +31,8 @@ _log = Logger("outbox.relay")
 REST_FACTOR: Final = 4
 #: A snapshot is deleted when no copy has read it for this long.
 _UNREAD_SECONDS: Final = 600.0
+#: Interval for checking whether DDL waits for a scan.
+_CHECK_SECONDS: Final = 0.25
 
 
 class Scanner:
@@ -38,6 +46,7 @@ class Scanner:
         self._context = context
         self._background = Background(context, "snapshot")
         self._rest = Timer()
+        self._check = Timer()
         self._failed_topics: set[str] = set()  # those whose last scan failed
         self.failures: dict[str, str] = {}
 
@@ -49,18 +58,35 @@ class Scanner:
     def is_ready(self) -> bool:
         return not self.is_scanning and self._rest.is_due()
 
+    @property
+    def due_at(self) -> float:
+        return self._check.due_at if self.is_scanning else math.inf
+
+    def run_due(self) -> None:
+        """Cancel a scan for which DDL waits. The next request starts another."""
+        if not self.is_scanning or not self._check.is_due():
+            return
+        self._check.reset(_CHECK_SECONDS)
+        with suppress(psycopg.errors.InsufficientPrivilege):  # it must not hold up publishing
+            if Snapshots(self._context.store.schema).is_blocking(self._context.connect()):
+                self._background.cancel()
+
     def start(self, table: RecordedTable, floor: int) -> None:
         """Begin a scan. Requires `is_ready`."""
-        self._background.start(partial(self._scan, table, floor))
+        self._start(partial(self._scan, table, floor))
 
     def delete_unread(self) -> None:
         """Begin to delete the snapshots that nobody reads, unless a scan is running."""
         if not self.is_scanning:
-            self._background.start(self._delete_unread)
+            self._start(self._delete_unread)
 
     def close(self) -> None:
         """Cancel any scan. Its snapshot is rolled back."""
         self._background.close()
+
+    def _start(self, task: Callable[[], None]) -> None:
+        self._check.reset(_CHECK_SECONDS)
+        self._background.start(task)
 
     def _scan(self, table: RecordedTable, floor: int) -> None:
         started = clock.monotonic()
@@ -68,6 +94,8 @@ class Scanner:
             pages = self._take(table, floor)
         except psycopg.errors.LockNotAvailable:  # the next request tries again
             self.failures.pop(table.topic, None)
+        except psycopg.errors.QueryCanceled:
+            self._record_failure(table, Unreadable("the scan was canceled, as it is when ALTER TABLE waits for it"))
         except (psycopg.Error, Unreadable) as error:
             self._record_failure(table, error)
         else:

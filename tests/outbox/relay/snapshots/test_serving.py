@@ -1,6 +1,7 @@
 """What a relay answers to requests for snapshots, and what those can cost it."""
 
 import uuid
+from concurrent.futures import ThreadPoolExecutor
 from types import SimpleNamespace
 from unittest import mock
 
@@ -9,7 +10,7 @@ import pytest
 from outbox.doctor.table_checks import check_recorded_tables
 from outbox.errors import NodeUnavailable
 from outbox.store import Store
-from outbox.store.snapshots import Snapshots
+from outbox.store.snapshots import _TAKE, Snapshots
 from outbox.transport import Router
 from outbox.transport.redis.outboxes import OutboxRegistry
 from outbox.transport.redis.snapshots import SnapshotRequest
@@ -18,6 +19,8 @@ from tests.support.copies import Services
 from tests.support.waiting import eventually
 
 pytestmark = pytest.mark.long
+
+SLEEPING = "SELECT count(*) FROM pg_stat_activity WHERE wait_event = 'PgSleep' AND datname = current_database()"
 
 
 @pytest.fixture
@@ -233,16 +236,73 @@ def test_scan_that_fails_once_is_repeated_without_a_refusal(services, ask, caplo
 
 def test_relay_that_stops_cancels_its_scan_and_the_next_one_serves_the_request(services, ask, caplog):
     services.catalog.execute("ALTER TABLE outbox_snapshots ADD CONSTRAINT slow CHECK (pg_sleep(600) IS NOT NULL)")
-    scans = "SELECT count(*) FROM pg_stat_activity WHERE datname = current_database() AND wait_event = 'PgSleep'"
     floor = ask().floor
-    services.until(lambda: services.catalog.value(scans))
+    services.until(lambda: services.catalog.value(SLEEPING))
     services.stop(services.loops[0])
-    eventually(lambda: not services.catalog.value(scans))
+    eventually(lambda: not services.catalog.value(SLEEPING))
     assert _floors(services) == []
     assert "cannot take a snapshot" not in caplog.text
     services.catalog.execute("ALTER TABLE outbox_snapshots DROP CONSTRAINT slow")
     services.relay()
     assert _page(services, ask, floor).total == 3
+
+
+@pytest.fixture
+def start_slow_scan(services, ask, monkeypatch):
+    """Return a function that starts a scan of ten minutes, and returns its floor."""
+    monkeypatch.setattr("outbox.store.snapshots._TAKE", "SELECT pg_sleep(600)")
+
+    def start():
+        floor = ask().floor
+        services.until(lambda: ask(floor) and services.catalog.value(SLEEPING))
+        return floor
+
+    return start
+
+
+def migrate(services, statement):
+    with ThreadPoolExecutor(1) as pool:
+        migration = services.connect(services.catalog.url)
+        migration.execute("SET lock_timeout = '20s'")
+        altered = pool.submit(migration.execute, statement)
+        services.until(altered.done)
+        altered.result()
+        migration.commit()
+
+
+@pytest.mark.parametrize("statement", ["ALTER TABLE products ADD note text", "TRUNCATE products"])
+def test_scan_gives_way_to_a_migration(services, ask, start_slow_scan, monkeypatch, caplog, statement):
+    floor = start_slow_scan()
+    migrate(services, statement)
+    monkeypatch.setattr("outbox.store.snapshots._TAKE", _TAKE)
+    services.loops[0]._snapshots.scanner._background._thread.join()
+    loop_clock.advance(120)
+    assert _page(services, ask, floor).total == 3
+    assert "cannot take a snapshot" not in caplog.text
+
+
+def test_scan_that_is_interrupted_again_is_reported(services, start_slow_scan, caplog):
+    for column in ("note", "remark"):
+        start_slow_scan()
+        migrate(services, f"ALTER TABLE products ADD {column} text")
+        services.loops[0]._snapshots.scanner._background._thread.join()
+        loop_clock.advance(120)
+    assert "ALTER TABLE waits for it" in caplog.text
+
+
+def test_scan_continues_while_it_blocks_nobody(services, start_slow_scan):
+    start_slow_scan()
+    services.catalog.execute("UPDATE products SET cents = 0; CREATE INDEX ON products (cents); CREATE TABLE other ()")
+    holder = services.connect(services.catalog.url)
+    holder.execute("TABLE other; TABLE products")
+    with ThreadPoolExecutor(1) as pool:
+        dropped = pool.submit(services.connect(services.catalog.url).execute, "DROP TABLE other")
+        eventually(lambda: services.catalog.value("SELECT count(*) FROM pg_locks WHERE NOT granted"))
+        services.run_for(5)
+        is_scanning = services.catalog.value(SLEEPING)
+        holder.commit()
+        dropped.result()
+    assert is_scanning
 
 
 def test_snapshot_that_cannot_be_deleted_is_reported(services, ask, caplog):
