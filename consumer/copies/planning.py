@@ -95,7 +95,7 @@ def due_resync(state: State, layout: Layout, source: Recording, *, is_deploying:
     """
     last = state.outcome
     is_deployed = state.awaits_deployment and not is_deploying
-    is_repair = last is not None and source.repaired > last.source.repaired
+    is_repair = last is not None and _is_repair_requested(last, source)
     cause: Cause
     if last is None or is_deployed or needs_fill(state, layout, source):
         cause = "fill"
@@ -109,6 +109,15 @@ def due_resync(state: State, layout: Layout, source: Recording, *, is_deploying:
         return None
     resync = _new(state, cause, layout, source, is_deploying)
     return replace(resync, may_delete=is_repair and resync.pure_table == layout.oid)
+
+
+def _is_repair_requested(last: Resync, source: Recording) -> bool:
+    """Whether the copy's source has run `outbox record-rows` since the last resync began.
+
+    Either description can be another database's, if a worker had the wrong Redis. Its versions mean nothing here.
+    """
+    identities = {last.identity, last.source.identity, source.identity} - {""}
+    return len(identities) <= 1 and source.repaired > last.source.repaired
 
 
 def commanded_resync(state: State, layout: Layout, source: Recording, *, is_deploying: bool) -> Resync:

@@ -83,6 +83,40 @@ def test_snapshot_of_another_database_needs_the_override(services, staging, is_f
     assert services.resync() == Differences()
 
 
+@pytest.mark.parametrize("is_repaired_in_staging", [False, True])
+def test_refused_database_causes_no_later_deletion(services, staging, is_repaired_in_staging):
+    services.create()
+    services.catalog.record_rows()
+    services.start()
+    [filled] = services.states()
+    _stop_all(services)
+    services.store.execute("INSERT INTO prices VALUES (9)")
+    if is_repaired_in_staging:
+        staging.record_rows()
+        staging.execute("DELETE FROM outbox")
+    elsewhere = f"{services.prefix}staging:"
+    services.relay(database_url=staging.url, key_prefix=elsewhere)
+    services.worker(key_prefix=elsewhere)
+    services.until(lambda: (resync := services.states()[0].resync) and resync.wait == "other_source")
+    _stop_all(services)
+
+    services.relay()
+    services.worker()
+
+    def is_settled():
+        [state] = services.states()
+        return (
+            not state.resync
+            and state.compared_at > filled.compared_at
+            and state.outcome.source == filled.outcome.source
+        )
+
+    services.until(is_settled)
+    assert _ids(services) == [1, 2, 3, 9]
+    services.catalog.record_rows()
+    services.until(lambda: _ids(services) == [1, 2, 3])
+
+
 def _keep_offers_too(services, **options):
     services.catalog.execute(f"CREATE TABLE offers {SHAPE}; INSERT INTO offers VALUES (50)")
     services.catalog.execute("SELECT outbox_record_changes('offers', 'offers', 'offer', ARRAY['cents', 'name'])")
