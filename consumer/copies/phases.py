@@ -39,7 +39,8 @@ SENTENCES: Final[Mapping[str, str]] = {
     "other_source": (
         "the snapshot comes from another database than the one that filled the copy. Check REDIS_URL. If that "
         "database's relay uses this Redis by mistake, stop it, and run `outbox new-epoch` on the right producer. Only "
-        "if the producer's database was replaced, run `consumer resync MODULE:NAME TABLE --new-source`"
+        "if the producer's database was replaced, or the copy was filled from the wrong one, run "
+        "`consumer resync MODULE:NAME TABLE --new-source`"
     ),
 }
 #: These end by themselves. Any other wait means that the resync is stalled.

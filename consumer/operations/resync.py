@@ -148,7 +148,8 @@ class Resyncer:
         if others := self._query(self._copies.keepers, copy.topic, table).shared_with:
             raise SettingsError(
                 f"table {table} also keeps {', '.join(others)}, whose rows a resync would delete. Give each topic its "
-                "own table. Only if that consumer has been gone for an hour, and its rows should be deleted, run "
+                "own table. If this consumer has changed its topic, try again five minutes after its last old worker "
+                "has stopped. Only if another consumer has been gone for an hour, and its rows should be deleted, run "
                 "`consumer forget` with its name"
             )
 

@@ -111,7 +111,8 @@ def _doubts(copy: CopySummary, consumer: str, subject: str, where: str) -> Itera
             "copy-unsynced",
             f"{subject} shares its table with {', '.join(copy.last.shared_with)}, so rows with equal keys overwrite "
             "each other, and extra rows are not found",
-            "Give each topic its own table. Then run `consumer resync MODULE:NAME`." + where,
+            "Give each topic its own table. If the consumer has only changed its topic, wait until five minutes after "
+            "its last old worker has stopped. Then run `consumer resync MODULE:NAME`." + where,
         )
 
 
