@@ -54,10 +54,11 @@ _LOG_TABLE = "CREATE TABLE logs (level text, action text); GRANT ALL ON logs TO 
 _JUSTIFIED = {
     "slow": {"handler_slow"},
     # A slow call that ends before the deadline thread has noticed it is reported at its end instead.
-    "hang": {"connection_dropped", "handler_slow", "handler_slow_ended", "renewal_suspended"},
+    "hang": {"connection_dropped", "description_failed", "handler_slow", "handler_slow_ended", "renewal_suspended"},
     "kill": {"process_died", "process_ended", "reload_waits"},
-    # The server refuses the old password just before the new one is issued, which can fail an attempt at the fill.
-    "token": {"renewal_suspended", "snapshot_failed", "resync_stalled"},
+    # The server refuses the old password just before the new one is issued, which can fail an attempt at the fill
+    # or at the maintenance of the recorded table.
+    "token": {"description_failed", "renewal_suspended", "snapshot_failed", "resync_stalled"},
 }
 #: The stacks whose log handler has an engine of its own.
 _WITH_LOG_ENGINE = ("asyncpg", "own_sync", "own_async")
