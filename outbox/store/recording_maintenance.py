@@ -3,7 +3,7 @@
 Invariants:
 
 * A recorded table is locked only in ACCESS SHARE mode, so only its TRUNCATE and DDL wait. The check of a new
-  partition holds that lock while it scans the outbox.
+  partition releases that lock before it scans the outbox.
 * No statement waits for a recorded table's lock for longer than a second.
 * Every step can be repeated, or run by several processes at once. All state is in ``outbox_recordings``.
 """
@@ -55,19 +55,21 @@ _NEW_PARTITIONS: Final = """
     WHERE topic = {topic} AND is_new
 """
 
-#: The reader shares this statement's snapshot, so a recorded row's event is visible too. An event from before the last
-#: change does not count, because that change may have detached the same rows.
+#: Hashes stand for the keys, which could otherwise reach the server's log with the next statement.
+_SAMPLE: Final = "SELECT ARRAY(SELECT hashtextextended(key, 0) FROM {reader}({rows}, {partition}::oid))"
+
+#: An event from before the last change does not count, because that change may have detached the same rows.
 _IS_RECORDED: Final = """
     WITH sample AS MATERIALIZED (
-        SELECT key FROM {reader}({rows}, {partition}::oid)
+        SELECT unnest({hashes}::bigint[])
     ), latest AS (
-        SELECT DISTINCT ON (key) key, type FROM {schema}.outbox
-        WHERE topic = {topic} AND key IN (TABLE sample)
+        SELECT DISTINCT ON (key) hashtextextended(key, 0) AS hash, type FROM {schema}.outbox
+        WHERE topic = {topic} AND hashtextextended(key, 0) IN (TABLE sample)
             AND version > (SELECT changed FROM {schema}.outbox_recordings WHERE topic = {topic})
             AND position > coalesce((SELECT max(position) FROM {schema}.outbox) - {events}::bigint, 0)
         ORDER BY key, version DESC
     )
-    SELECT NOT EXISTS (TABLE sample EXCEPT SELECT key FROM latest WHERE type = {saved})
+    SELECT NOT EXISTS (TABLE sample EXCEPT SELECT hash FROM latest WHERE type = {saved})
 """
 
 _CLEAR_REPORT: Final = """
@@ -147,16 +149,20 @@ class RecordingMaintenance:
             return False
 
     def _has_events(self, connection: Connection, table: RecordedTable, partition: int, events: int | None) -> bool:
-        with isolation.transaction(connection):
+        with connection.transaction():
+            # Both queries share one snapshot, so a recorded row's event is visible too.
+            self._execute(connection, "SET TRANSACTION ISOLATION LEVEL REPEATABLE READ")
             self._execute(connection, "SET LOCAL jit = off")
             self._execute(connection, "SET LOCAL statement_timeout = 0")  # a scan that is cut short would be repeated
             self._execute(connection, "SET LOCAL lock_timeout = '1s'")
+            with connection.transaction(force_rollback=True):  # the rollback to its savepoint releases the locks
+                [(hashes,)] = self._execute(
+                    connection, _SAMPLE, reader=sql.SQL(table.reader), rows=_SAMPLE_ROWS, partition=partition
+                )
             [(has_events,)] = self._execute(
                 connection,
                 _IS_RECORDED,
-                reader=sql.SQL(table.reader),
-                rows=_SAMPLE_ROWS,
-                partition=partition,
+                hashes=hashes,
                 topic=table.topic,
                 events=events,
                 saved=f"{table.type}.saved",

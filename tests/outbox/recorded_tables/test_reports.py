@@ -11,6 +11,7 @@ import pytest
 from outbox.operations.record_rows import RowRecorder, open_table
 from outbox.retry import Stop
 from outbox.store import Store
+from outbox.store.recording_maintenance import _IS_RECORDED
 from tests.outbox.recorded_tables.database import PARTITIONED, PRODUCTS, connect, deleted, saved
 
 pytestmark = pytest.mark.long
@@ -210,6 +211,17 @@ def test_first_writes_to_an_attached_partition_are_not_reported(own_db, monkeypa
     own_db.maintain()
     assert reports(own_db) == []
     assert own_db.value("SELECT changed FROM outbox_recordings") == 0
+
+
+def test_check_of_a_new_partition_holds_no_lock_on_it_while_it_scans_the_outbox(own_db, monkeypatch):
+    locks = """
+        SELECT FROM pg_locks WHERE pid = pg_backend_pid() AND relation IN ('products'::regclass, 'later'::regclass)
+    """
+    monkeypatch.setattr("outbox.store.recording_maintenance._IS_RECORDED", f"{_IS_RECORDED} AND NOT EXISTS ({locks})")
+    recorded(own_db, PARTITIONED)
+    own_db.execute(f"{LATER}; {FILL}")
+    own_db.maintain()
+    assert reports(own_db) == []
 
 
 def test_partition_that_is_attached_again_is_reported_although_its_rows_have_earlier_events(own_db):
