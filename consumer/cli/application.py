@@ -7,7 +7,8 @@ app = create_app(
     name="consumer",
     help="Idempotent consumer: every event takes effect exactly once.\n\nSet DATABASE_URL for PostgreSQL and"
     " REDIS_URL for Redis (or Valkey). Other settings are CONSUMER_… environment variables; see "
-    '"Settings" in the manual.',
+    '"Settings" in the manual. '
+    "The manual is the docs directory of the project's repository.",
     sections={
         "Setup": (setup.migrate, setup.roles),
         "Services": (services.run,),

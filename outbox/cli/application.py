@@ -7,7 +7,8 @@ app = create_app(
     name="outbox",
     help="Transactional outbox: producer and relay commands.\n\n"
     "Set DATABASE_URL and REDIS_URL to connect to PostgreSQL and Redis (or Valkey). Configure the relay with "
-    'OUTBOX_… environment variables; see "Settings" in the manual.',
+    'OUTBOX_… environment variables; see "Settings" in the manual. '
+    "The manual is the docs directory of the project's repository.",
     sections={
         "Setup": (development.dev, setup.migrate, setup.roles, setup.acl, record_rows.record_rows, asyncapi.asyncapi),
         "Services": (services.relay, services.dashboard),
