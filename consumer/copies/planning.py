@@ -114,7 +114,8 @@ def due_resync(state: State, layout: Layout, source: Recording, *, is_deploying:
 def _is_repair_requested(last: Resync, source: Recording) -> bool:
     """Whether the copy's source has run `outbox record-rows` since the last resync began.
 
-    Either description can be another database's, if a worker had the wrong Redis. Its versions mean nothing here.
+    `Resync.identity` names the database that sent the rows. If a worker had the wrong Redis, `source` or the
+    description in `last` is another database's, whose versions are unrelated. A relay of 0.7.0 gives no identity.
     """
     identities = {last.identity, last.source.identity, source.identity} - {""}
     return len(identities) <= 1 and source.repaired > last.source.repaired

@@ -217,7 +217,7 @@ class CopyKeeper:
 def _log_outcome(copy: KeptCopy, resync: Resync) -> None:
     found = resync.differences
     extra = {"action": "resync_finished", "topic": copy.topic, "cause": resync.cause}
-    if resync.is_fill and not found.extra:
+    if resync.is_fill and not found.extra:  # only the other message states deletions
         written = format_count(found.missing + found.different + found.behind, "row")
         _log.info("the fill of the copy %s has written %s", copy.table, written, extra=extra)
     else:

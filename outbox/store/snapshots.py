@@ -67,7 +67,7 @@ _DELETE_OLDEST: Final = """
 """
 
 #: A scan is the transaction that holds the advisory lock, whose key pg_locks splits in two. Behind a pooler, nothing
-#: else identifies its backend.
+#: else identifies its backend. The outbox counts like the recorded table, because producers wait behind its DDL.
 _IS_BLOCKING: Final = """
     WITH locks AS MATERIALIZED (
         SELECT * FROM pg_catalog.pg_locks

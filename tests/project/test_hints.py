@@ -11,7 +11,7 @@ from typer.main import get_command
 from consumer.cli import app as consumer_app
 from docs.site.reference import MANUAL_CITATION, manual_link
 from outbox.cli import app as outbox_app
-from outbox.text.extras import missing_extra
+from outbox.text.extras import _REQUIREMENTS, missing_extra
 from tests.support.paths import ROOT
 
 pytestmark = pytest.mark.long
@@ -48,6 +48,7 @@ def test_no_message_needs_a_clone(texts):
 
 
 def test_cited_headings_exist(texts):
+    # manual_link raises an error for any citation that it cannot find.
     links = {manual_link(found[1]) for text in texts for found in MANUAL_CITATION.finditer(text)}
     assert "[Row-level security](../operations/roles.md#row-level-security)" in links
 
@@ -58,7 +59,7 @@ def test_citation_of_a_missing_heading_is_an_error(citation):
         manual_link(citation)
 
 
-@pytest.mark.parametrize("extra", ["dashboard", "embedded", "metrics", "reload"])
+@pytest.mark.parametrize("extra", _REQUIREMENTS)
 def test_hint_installs_the_packages_of_the_extra(extra):
     declared = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]["optional-dependencies"][extra]
     hinted = re.findall(r'"(.+?)"', missing_extra("a feature", extra))

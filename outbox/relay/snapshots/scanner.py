@@ -67,7 +67,7 @@ class Scanner:
         if not self.is_scanning or not self._check.is_due():
             return
         self._check.reset(_CHECK_SECONDS)
-        with suppress(psycopg.errors.InsufficientPrivilege):  # it must not hold up publishing
+        with suppress(psycopg.errors.InsufficientPrivilege):  # without pg_locks, `open_writers` refuses any scan
             if Snapshots(self._context.store.schema).is_blocking(self._context.connect()):
                 self._background.cancel()
 

@@ -43,6 +43,21 @@ def test_record_rows_removes_the_rows_of_a_dropped_partition(services, dropped):
     assert not services.differing("id, cents")
 
 
+def test_fill_that_deletes_rows_logs_their_number(services, caplog):
+    caplog.set_level("INFO")
+    services.create(columns=["cents"])
+    worker = services.start()
+    filled = services.summary().last
+    services.stop(worker)
+    services.store.execute("INSERT INTO prices VALUES (9)")
+    services.catalog.record(columns=["cents", "name"])
+    services.catalog.record_rows()
+    services.run_for(30, 10)
+    services.worker()
+    assert services.until_compared(after=filled.finished_at).differences.extra == 1
+    assert "1 extra" in caplog.text
+
+
 def test_late_event_does_not_bring_back_a_row_that_the_source_has_lost(services):
     services.create()
     worker = services.start()

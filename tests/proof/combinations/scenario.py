@@ -54,6 +54,7 @@ _LOG_TABLE = "CREATE TABLE logs (level text, action text); GRANT ALL ON logs TO 
 _JUSTIFIED = {
     "slow": {"handler_slow"},
     # A slow call that ends before the deadline thread has noticed it is reported at its end instead.
+    # A hang can also break the connection on which the relay maintains the recorded table.
     "hang": {"connection_dropped", "description_failed", "handler_slow", "handler_slow_ended", "renewal_suspended"},
     "kill": {"process_died", "process_ended", "reload_waits"},
     # The server refuses the old password just before the new one is issued, which can fail an attempt at the fill
