@@ -86,6 +86,10 @@ def main() -> int:
                 figures[figure] = machine.lost_commits[worker]
                 print(f"{figure}: {figures[figure]}")
     if options.record:
+        if untested := [figure for figure, count in figures.items() if not count]:
+            print(f"Nothing was recorded, because the run had no {', no '.join(untested)}.")
+            print("Install PgBouncer if it is missing, or run more steps.")
+            return 1
         record("models", figures | {"violations": 0})
     return 0
 

@@ -203,13 +203,36 @@ class ConsumerMachine(FaultMachine):
 
     @rule(name=st.sampled_from(WORKERS), at=st.sampled_from(["before barrier", *SteppedWorker.POINTS]))
     def postgres_is_killed(self, name: str, at: str) -> None:
-        """Unflushed commits are lost while a worker is suspended in a group of events."""
+        """Unflushed commits are lost while a worker is suspended in a group of events.
+
+        A run draws few crashes before a barrier, and the drawn worker may be unable to reach one. Each is therefore
+        repeated for both workers.
+        """
+        self.crash_postgres(name, at)
+        if at == "before barrier":
+            for each in WORKERS:
+                self._let_workers_join()
+                self.crash_postgres(each, at)
+
+    def _let_workers_join(self) -> None:
+        """After a restart, a new worker waits until the active ones have committed again, which takes two rounds."""
+        for name in self._stopped():
+            self.workers[name].resume()
+        for _ in range(2):
+            self.time_passes(100)  # makes the checks due
+            for each in self.workers.values():
+                each.iterate()
+
+    def crash_postgres(self, name: str, at: str) -> None:
+        """Restart PostgreSQL while a worker is suspended: where it already is, or at `at`."""
         chosen, before_barrier = self.workers[name], False
         if not chosen.stopped:
             for _ in range(3):  # an event that arrives alone commits durably
                 self.deliver("paid", "k3", len(self.entries) + 1, 1, None)
             chosen.iterate(at)
             before_barrier = chosen.stopped and at == "before barrier"
+        # It runs first in `_settle`. Otherwise the other worker would take over its events, and conceal their loss.
+        self.workers = {name: chosen} | self.workers
         self.db.close()
         lost = self.sandbox.crash()
         self.lost_commits[name if self.sandbox.has_pooler else "direct"] += lost if before_barrier else 0

@@ -144,9 +144,39 @@ def test_commits_lost_before_the_barrier_run_again(
 ) -> None:
     state = with_sandbox(machine)()
     state.lost_commits.clear()
-    state.postgres_is_killed(name=name, at="before barrier")
+    state.crash_postgres(name, "before barrier")
     state.teardown()
     assert state.lost_commits.total() > 0
+
+
+@pytest.mark.extended
+@pytest.mark.parametrize("machine", [ConsumerMachine, JoinedConsumerMachine])
+def test_both_workers_lose_commits_if_one_is_suspended_and_one_is_new(
+    machine: Machine, with_sandbox: Callable[[Machine], Machine]
+) -> None:
+    state = with_sandbox(machine)()
+    state.lost_commits.clear()
+    state.deliver(type="paid", key="k1", version=1, record=1, bug=None)
+    state.worker_is_frozen(name="pooled", at="before ack")
+    state.postgres_is_killed(name="pooled", at="before barrier")
+    state.teardown()
+    assert set(+state.lost_commits) == ({*WORKERS} if state.sandbox.has_pooler else {"direct"})
+
+
+@pytest.mark.extended
+@pytest.mark.parametrize("name", WORKERS)
+@pytest.mark.parametrize("machine", [ConsumerMachine, JoinedConsumerMachine])
+def test_model_detects_a_skipped_barrier(
+    machine: Machine, name: str, with_sandbox: Callable[[Machine], Machine]
+) -> None:
+    with sabotage.patches:
+        sabotage.apply("skips-barrier")
+        if machine is JoinedConsumerMachine:  # it checks the commits again before a delayed acknowledgement
+            sabotage.apply("skips-delayed-barrier")
+        state = with_sandbox(machine)()
+        state.crash_postgres(name, "before barrier")
+        with pytest.raises(AssertionError, match="is lost"):
+            state.teardown()
 
 
 @pytest.mark.long
