@@ -100,9 +100,9 @@ class Relay:
         # The lease precedes every other write. The inspection precedes sealing, because the jobs that this session
         # releases send no notification.
         self._before_publishing = Scheduler()
+        self._before_publishing.add(self._snapshots.scanner)  # also on a standby, which may have begun a scan
         self._before_publishing.add(self._lease, self._partitions, self._inspector)
         self._after_publishing = Scheduler()
-        self._after_publishing.add(self._snapshots.scanner)
         self._after_publishing.add(self._describer, self._registrar, self._backfills, self._maintenance)
         self._sleep_error: Exception | None = None
         self._seal_thread = ThreadPoolExecutor(1, thread_name_prefix="outbox-seal")

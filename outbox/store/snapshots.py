@@ -67,7 +67,7 @@ _DELETE_OLDEST: Final = """
 """
 
 #: A scan is the transaction that holds the advisory lock, whose key pg_locks splits in two. Behind a pooler, nothing
-#: else identifies its backend. The outbox counts like the recorded table, because producers wait behind its DDL.
+#: else identifies its backend. The outbox's own DDL does not count, because it gives up at once and is retried.
 _IS_BLOCKING: Final = """
     WITH locks AS MATERIALIZED (
         SELECT * FROM pg_catalog.pg_locks
@@ -76,7 +76,7 @@ _IS_BLOCKING: Final = """
         SELECT FROM locks scan JOIN locks held USING (pid) JOIN locks awaited ON awaited.relation = held.relation
         WHERE scan.locktype = 'advisory' AND scan.granted
             AND (scan.classid::bigint << 32 | scan.objid::bigint) = hashtextextended({name}, 0)
-            AND held.granted AND NOT awaited.granted
+            AND held.granted AND NOT awaited.granted AND awaited.relation = ANY ({members}::oid[])
             AND awaited.locktype = 'relation' AND awaited.mode = 'AccessExclusiveLock')
 """
 
@@ -185,9 +185,9 @@ class Snapshots:
             self._execute(connection, _DELETE_OLDEST, kept=_KEPT_SNAPSHOTS, **names)
         return pages
 
-    def is_blocking(self, connection: Connection) -> bool:
-        """Return whether a statement such as ALTER TABLE waits for a `take` of another connection."""
-        [(is_blocking,)] = self._execute(connection, _IS_BLOCKING, name=self._scan_lock)
+    def is_blocking(self, connection: Connection, table: RecordedTable) -> bool:
+        """Return whether DDL on the table or one of its partitions waits for a `take` of another connection."""
+        [(is_blocking,)] = self._execute(connection, _IS_BLOCKING, name=self._scan_lock, members=list(table.members))
         return bool(is_blocking)
 
     def read(self, connection: Connection, topic: str, floor: int, position: int) -> SnapshotPage | None:

@@ -10,8 +10,6 @@ Invariants:
 from __future__ import annotations
 
 import math
-from collections.abc import Callable
-from contextlib import suppress
 from functools import partial
 from typing import Final
 
@@ -46,7 +44,9 @@ class Scanner:
         self._context = context
         self._background = Background(context, "snapshot")
         self._rest = Timer()
+        self._scanned: RecordedTable | None = None  # while its scan runs
         self._check = Timer()
+        self._is_giving_way = False  # tells this relay's cancellation from an administrator's
         self._failed_topics: set[str] = set()  # those whose last scan failed
         self.failures: dict[str, str] = {}
 
@@ -60,33 +60,33 @@ class Scanner:
 
     @property
     def due_at(self) -> float:
-        return self._check.due_at if self.is_scanning else math.inf
+        return self._check.due_at if self._scanned else math.inf
 
     def run_due(self) -> None:
         """Cancel a scan for which DDL waits. The next request starts another."""
-        if not self.is_scanning or not self._check.is_due():
+        table = self._scanned
+        if table is None or not self._check.is_due():
             return
         self._check.reset(_CHECK_SECONDS)
-        with suppress(psycopg.errors.InsufficientPrivilege):  # without pg_locks, `open_writers` refuses any scan
-            if Snapshots(self._context.store.schema).is_blocking(self._context.connect()):
-                self._background.cancel()
+        if Snapshots(self._context.store.schema).is_blocking(self._context.connect(), table):
+            self._is_giving_way = True
+            self._background.cancel()
 
     def start(self, table: RecordedTable, floor: int) -> None:
         """Begin a scan. Requires `is_ready`."""
-        self._start(partial(self._scan, table, floor))
+        self._scanned = table
+        self._is_giving_way = False
+        self._check.reset(_CHECK_SECONDS)
+        self._background.start(partial(self._scan, table, floor))
 
     def delete_unread(self) -> None:
         """Begin to delete the snapshots that nobody reads, unless a scan is running."""
         if not self.is_scanning:
-            self._start(self._delete_unread)
+            self._background.start(self._delete_unread)
 
     def close(self) -> None:
         """Cancel any scan. Its snapshot is rolled back."""
         self._background.close()
-
-    def _start(self, task: Callable[[], None]) -> None:
-        self._check.reset(_CHECK_SECONDS)
-        self._background.start(task)
 
     def _scan(self, table: RecordedTable, floor: int) -> None:
         started = clock.monotonic()
@@ -94,10 +94,11 @@ class Scanner:
             pages = self._take(table, floor)
         except psycopg.errors.LockNotAvailable:  # the next request tries again
             self.failures.pop(table.topic, None)
-        except psycopg.errors.QueryCanceled:
-            self._record_failure(table, Unreadable("the scan was canceled, as it is when ALTER TABLE waits for it"))
         except (psycopg.Error, Unreadable) as error:
-            self._record_failure(table, error)
+            if self._is_giving_way:
+                self._record_cancellation(table)
+            else:
+                self._record_failure(table, error)
         else:
             self._failed_topics.discard(table.topic)
             self.failures.pop(table.topic, None)
@@ -106,6 +107,7 @@ class Scanner:
                 extra = {"action": "snapshot_taken", "topic": table.topic}
                 _log.info("took a snapshot of table %s in %.1f s (pages: %d)", table.name, seconds, pages, extra=extra)
         finally:
+            self._scanned = None
             self._rest.reset(REST_FACTOR * (clock.monotonic() - started))
 
     def _take(self, table: RecordedTable, floor: int) -> int | None:
@@ -121,6 +123,14 @@ class Scanner:
         except psycopg.Error as error:  # such as a missing privilege, which leaves the rows' values stored
             extra = {"action": "snapshot_failed"}
             _log.warning("cannot delete unread snapshots: %s", SafeError(error).summary(), extra=extra)
+
+    def _record_cancellation(self, table: RecordedTable) -> None:
+        self.failures.pop(table.topic, None)
+        _log.info(
+            "canceled the snapshot of table %s, because a statement such as ALTER TABLE waited for it; it is repeated",
+            table.name,
+            extra={"action": "snapshot_canceled", "topic": table.topic},
+        )
 
     def _record_failure(self, table: RecordedTable, error: Exception) -> None:
         reason = str(error) if isinstance(error, Unreadable) else SafeError(error).summary()

@@ -21,6 +21,7 @@ from tests.support.waiting import eventually
 pytestmark = pytest.mark.long
 
 SLEEPING = "SELECT count(*) FROM pg_stat_activity WHERE wait_event = 'PgSleep' AND datname = current_database()"
+WAITING = "SELECT count(*) FROM pg_stat_activity WHERE wait_event = 'relation' AND datname = current_database()"
 
 
 @pytest.fixture
@@ -281,13 +282,36 @@ def test_scan_gives_way_to_a_migration(services, ask, start_slow_scan, monkeypat
     assert "cannot take a snapshot" not in caplog.text
 
 
-def test_scan_that_is_interrupted_again_is_reported(services, start_slow_scan, caplog):
+@pytest.mark.parametrize("is_migration", [True, False])
+def test_repeated_cancellation_is_a_failure_unless_migrations_caused_it(
+    services, ask, start_slow_scan, caplog, is_migration
+):
+    caplog.set_level("INFO")
     for column in ("note", "remark"):
-        start_slow_scan()
-        migrate(services, f"ALTER TABLE products ADD {column} text")
+        floor = start_slow_scan()
+        if is_migration:
+            migrate(services, f"ALTER TABLE products ADD {column} text")
+        else:
+            services.catalog.execute(SLEEPING.replace("count(*)", "pg_cancel_backend(pid)"))
         services.loops[0]._snapshots.scanner._background._thread.join()
         loop_clock.advance(120)
-    assert "ALTER TABLE waits for it" in caplog.text
+    assert ask(floor).is_refused != is_migration
+    assert caplog.text.count("canceled the snapshot") == 2 * is_migration
+
+
+def test_scan_does_not_give_way_to_the_maintenance_of_the_outbox(services, start_slow_scan, monkeypatch):
+    monkeypatch.setattr("outbox.store.snapshots._TAKE", "SELECT pg_sleep(600), (SELECT count(*) FROM outbox)")
+    start_slow_scan()
+    snapshots = Snapshots("public")
+    table = snapshots.source(services.catalog, "products")
+    maintenance = services.connect(services.catalog.url)
+    with ThreadPoolExecutor(1) as pool:
+        locked = pool.submit(maintenance.execute, "LOCK outbox")
+        eventually(lambda: services.catalog.value(WAITING))
+        is_blocking = snapshots.is_blocking(services.catalog, table)
+        services.stop(services.loops[0])
+        locked.result()
+    assert not is_blocking
 
 
 def test_scan_continues_while_it_blocks_nobody(services, start_slow_scan):
@@ -297,7 +321,7 @@ def test_scan_continues_while_it_blocks_nobody(services, start_slow_scan):
     holder.execute("TABLE other; TABLE products")
     with ThreadPoolExecutor(1) as pool:
         dropped = pool.submit(services.connect(services.catalog.url).execute, "DROP TABLE other")
-        eventually(lambda: services.catalog.value("SELECT count(*) FROM pg_locks WHERE NOT granted"))
+        eventually(lambda: services.catalog.value(WAITING))
         services.run_for(5)
         is_scanning = services.catalog.value(SLEEPING)
         holder.commit()
