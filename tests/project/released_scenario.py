@@ -9,6 +9,7 @@ import json
 import re
 import uuid
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
 from datetime import UTC, datetime, timedelta
 from typing import Any
@@ -32,6 +33,8 @@ _HOUR = Retry(first_seconds=3600, longest_seconds=3600)
 
 wallet = Consumer("wallet", topics=["payments", "orders"], retry=_HOUR)
 mailer = Consumer("mailer", queues=["mail"], retry=_HOUR)
+store = Consumer("store", topics=["products"])
+store.keep_copy("prices", topic="products", type="product")
 
 
 def _handle(event: Any, _session: Any) -> None:
@@ -104,6 +107,7 @@ class Scenario:
         with psycopg.connect(self._database_url) as connection:  # a recently seen consumer cannot be deregistered
             connection.execute("UPDATE consumer_retention SET seen_at = now() - interval '1 day'")
         self._command("consumer forget", "wallet", "--yes")
+        self._check_copy()
         self._command("outbox new-epoch", "--yes")
         self._command("outbox retire", "--force")
 
@@ -153,6 +157,24 @@ class Scenario:
         self._command("consumer gaps list", "wallet")
         self._command("consumer gaps dismiss", "wallet", "--yes")
         self._command("consumer adopt", "wallet", "--yes")
+
+    def _check_copy(self) -> None:
+        with psycopg.connect(self._database_url) as connection:
+            connection.execute("""
+                CREATE TABLE products (id int PRIMARY KEY, cents int);
+                CREATE TABLE prices (LIKE products INCLUDING ALL);
+                INSERT INTO products VALUES (1, 1), (2, 2);
+                INSERT INTO prices VALUES (2, 0), (3, 3);
+                SELECT outbox_record_changes('products', 'products', 'product', '{cents}')
+            """)
+        relay = Relay(RelaySettings(**self._settings))
+        with ThreadPoolExecutor(1) as pool:
+            running = pool.submit(relay.run)
+            try:
+                self._command("consumer resync", f"{__name__}:store", "--check")
+            finally:
+                relay.stop()
+            running.result()
 
     def _command(self, name: str, *arguments: object, as_json: bool = True) -> None:
         program, *words = name.split()
