@@ -105,4 +105,5 @@ def test_list_has_every_module_that_compares_a_due_time_with_the_clock():
         source = path.read_text()
         if "clock.monotonic()" in source and any(use in source for use in (".due_at", "Timer(clock", "until: float")):
             comparing.add(".".join(path.relative_to(ROOT).with_suffix("").parts))
-    assert comparing - set(loop_clock.TIMER_MODULES) == {"consumer.worker.renewal"}  # it has its own real timers
+    unlisted = {name for name in comparing if not name.startswith(loop_clock.TIMER_MODULES)}
+    assert unlisted == {"consumer.worker.renewal"}  # it has its own real timers

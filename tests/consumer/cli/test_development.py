@@ -41,7 +41,7 @@ def tag() -> Iterator[dict[str, str]]:
 def test_reload_without_watchfiles_names_the_extra(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setitem(sys.modules, "watchfiles", None)
     monkeypatch.setattr("outbox.cli.commands.stop_on_signals", lambda stop: None)
-    with pytest.raises(SettingsError, match=r"\[reload\]"):
+    with pytest.raises(SettingsError, match='`reload` extra: run pip install "watchfiles'):
         reloading.run_with_reload(["shop:wallet"], [], 1)
 
 

@@ -57,7 +57,7 @@ def test_outage_and_shutdown_fail_readiness_but_not_liveness(port: int, heartbea
 def test_other_paths_and_methods(port: int) -> None:
     status, body = http_request(port, "/metrics")
     assert status == 404
-    assert b"[metrics]" in body
+    assert b"`metrics` extra" in body
     assert http_request(port, "/")[0] == http_request(port, "/livez/x")[0] == 404
     assert http_request(port, "/livez?verbose")[0] == 200
     assert http_request(port, "/livez", method="HEAD") == (200, b"")
