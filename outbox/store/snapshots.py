@@ -74,9 +74,11 @@ _IS_BLOCKING: Final = """
         WHERE database = (SELECT oid FROM pg_catalog.pg_database WHERE datname = current_database()))
     SELECT EXISTS (
         SELECT FROM locks scan JOIN locks held USING (pid) JOIN locks awaited ON awaited.relation = held.relation
+        LEFT JOIN pg_catalog.pg_index ON indexrelid = awaited.relation
         WHERE scan.locktype = 'advisory' AND scan.granted
             AND (scan.classid::bigint << 32 | scan.objid::bigint) = hashtextextended({name}, 0)
-            AND held.granted AND NOT awaited.granted AND awaited.relation = ANY ({members}::oid[])
+            AND held.granted AND NOT awaited.granted
+            AND coalesce(indrelid, awaited.relation) IN (SELECT {schema}._outbox_members({table}::oid))
             AND awaited.locktype = 'relation' AND awaited.mode = 'AccessExclusiveLock')
 """
 
@@ -186,8 +188,8 @@ class Snapshots:
         return pages
 
     def is_blocking(self, connection: Connection, table: RecordedTable) -> bool:
-        """Return whether DDL on the table or one of its partitions waits for a `take` of another connection."""
-        [(is_blocking,)] = self._execute(connection, _IS_BLOCKING, name=self._scan_lock, members=list(table.members))
+        """Return whether DDL on the table, its partitions or their indexes waits for a `take` of another connection."""
+        [(is_blocking,)] = self._execute(connection, _IS_BLOCKING, name=self._scan_lock, table=table.oid)
         return bool(is_blocking)
 
     def read(self, connection: Connection, topic: str, floor: int, position: int) -> SnapshotPage | None:

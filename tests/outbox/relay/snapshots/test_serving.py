@@ -251,7 +251,10 @@ def test_relay_that_stops_cancels_its_scan_and_the_next_one_serves_the_request(s
 @pytest.fixture
 def start_slow_scan(services, ask, monkeypatch):
     """Return a function that starts a scan of ten minutes, and returns its floor."""
-    monkeypatch.setattr("outbox.store.snapshots._TAKE", "SELECT pg_sleep(600)")
+    monkeypatch.setattr(
+        "outbox.store.snapshots._TAKE",
+        "SELECT pg_sleep(600), (SELECT count(*) FROM outbox), (SELECT min(id) FROM products)",
+    )
 
     def start():
         floor = ask().floor
@@ -271,7 +274,9 @@ def migrate(services, statement):
         migration.commit()
 
 
-@pytest.mark.parametrize("statement", ["ALTER TABLE products ADD note text", "TRUNCATE products"])
+@pytest.mark.parametrize(
+    "statement", ["ALTER TABLE products ADD note text", "TRUNCATE products", "REINDEX TABLE products"]
+)
 def test_scan_gives_way_to_a_migration(services, ask, start_slow_scan, monkeypatch, caplog, statement):
     floor = start_slow_scan()
     migrate(services, statement)
@@ -299,8 +304,7 @@ def test_repeated_cancellation_is_a_failure_unless_migrations_caused_it(
     assert caplog.text.count("canceled the snapshot") == 2 * is_migration
 
 
-def test_scan_does_not_give_way_to_the_maintenance_of_the_outbox(services, start_slow_scan, monkeypatch):
-    monkeypatch.setattr("outbox.store.snapshots._TAKE", "SELECT pg_sleep(600), (SELECT count(*) FROM outbox)")
+def test_scan_does_not_give_way_to_the_maintenance_of_the_outbox(services, start_slow_scan):
     start_slow_scan()
     snapshots = Snapshots("public")
     table = snapshots.source(services.catalog, "products")
