@@ -57,6 +57,11 @@ _NEW_PARTITIONS: Final = """
 
 #: Hashes stand for the keys, which could otherwise reach the server's log with the next statement.
 _SAMPLE: Final = "SELECT ARRAY(SELECT hashtextextended(key, 0) FROM {reader}({rows}, {partition}::oid))"
+#: A partition that was rewritten after the transaction's snapshot appears empty. The function sees the new file.
+_IS_REWRITTEN: Final = """
+    SELECT EXISTS (
+        SELECT FROM pg_catalog.pg_class WHERE oid = {partition}::oid AND relfilenode <> pg_relation_filenode(oid))
+"""
 
 #: An event from before the last change does not count, because that change may have detached the same rows.
 _IS_RECORDED: Final = """
@@ -78,6 +83,10 @@ _CLEAR_REPORT: Final = """
         SELECT topic FROM {schema}.outbox_recordings
         WHERE topic = {topic} AND changed = {changed} AND stale IS NOT NULL FOR UPDATE SKIP LOCKED)
 """
+
+
+class _Rewritten(Exception):
+    """A migration has rewritten the partition during its check."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -120,7 +129,7 @@ class RecordingMaintenance:
         for (partition,) in self._execute(connection, _NEW_PARTITIONS, topic=topic):
             try:
                 is_recorded = self._is_recorded(connection, topic, partition)
-            except psycopg.errors.LockNotAvailable:
+            except (psycopg.errors.LockNotAvailable, _Rewritten):
                 return False
             if is_recorded:
                 recorded.append(partition)
@@ -159,6 +168,9 @@ class RecordingMaintenance:
                 [(hashes,)] = self._execute(
                     connection, _SAMPLE, reader=sql.SQL(table.reader), rows=_SAMPLE_ROWS, partition=partition
                 )
+            [(is_rewritten,)] = self._execute(connection, _IS_REWRITTEN, partition=partition)
+            if is_rewritten:
+                raise _Rewritten
             [(has_events,)] = self._execute(
                 connection,
                 _IS_RECORDED,

@@ -11,7 +11,7 @@ import pytest
 from outbox.operations.record_rows import RowRecorder, open_table
 from outbox.retry import Stop
 from outbox.store import Store
-from outbox.store.recording_maintenance import _IS_RECORDED
+from outbox.store.recording_maintenance import _IS_RECORDED, _SAMPLE, RecordingMaintenance
 from tests.outbox.recorded_tables.database import PARTITIONED, PRODUCTS, connect, deleted, saved
 
 pytestmark = pytest.mark.long
@@ -222,6 +222,26 @@ def test_check_of_a_new_partition_holds_no_lock_on_it_while_it_scans_the_outbox(
     own_db.execute(f"{LATER}; {FILL}")
     own_db.maintain()
     assert reports(own_db) == []
+
+
+def test_rewrite_during_the_check_does_not_hide_the_rows_of_an_attached_partition(own_db, monkeypatch):
+    recorded(own_db, PARTITIONED)
+    own_db.execute(f"{STANDALONE}; {FILL}; {ATTACH}")
+    execute = RecordingMaintenance._execute
+
+    def rewrite_before_sample(self, connection, statement, **values):
+        if statement == _SAMPLE:
+            connection.execute("SELECT")  # takes the snapshot, as the sample does before it waits for the lock
+            with connect(own_db.url) as migration:
+                migration.execute("ALTER TABLE products ADD other float DEFAULT random()")
+        return execute(self, connection, statement, **values)
+
+    with monkeypatch.context() as patch:
+        patch.setattr(RecordingMaintenance, "_execute", rewrite_before_sample)
+        own_db.maintain()
+    own_db.maintain()
+    [report] = reports(own_db)
+    assert "attached with rows" in str(report)
 
 
 def test_partition_that_is_attached_again_is_reported_although_its_rows_have_earlier_events(own_db):
