@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+import time
 from collections import Counter
 from collections.abc import Callable
 from contextlib import ExitStack
@@ -25,6 +26,7 @@ from consumer.worker.fetching import fetcher, reclaim, retries
 from consumer.worker.running import calls, serial
 from outbox import scheduler
 from outbox.envelope import uuid7
+from outbox.errors import StaleConsumer
 from tests.proof.models.promises import Delivery, Effects
 from tests.proof.models.running import FaultMachine, one_of
 from tests.proof.models.sandbox import Clock, Sandbox
@@ -38,6 +40,9 @@ WORKERS = ("direct", "pooled")
 STREAM, GROUP = "wallets", "ledger"
 EFFECT = text("INSERT INTO effects (type, key, version, record) VALUES (:type, :key, :version, :record)")
 RETRY = Retry(attempts=2, first_seconds=60, longest_seconds=60)
+#: After a restart, a new worker waits until those that were killed count as inactive. That takes five seconds by
+#: Redis's own clock, which the model cannot advance, so the rounds of `_settle` must last longer.
+_TAKEOVER_POLL_SECONDS = 0.05
 
 #: A handler raises either a retryable error or `Reject`.
 Bug = Literal["fails", "rejects"]
@@ -328,5 +333,8 @@ class ConsumerMachine(FaultMachine):
             quiet = 0 if any(found is None or found for found in counts) else quiet + 1
             if quiet == 2:
                 break
-        assert quiet == 2, f"did not become idle: {counts}"
+            errors = [each.error for each in self.workers.values()]
+            if any(isinstance(error, StaleConsumer) for error in errors):
+                time.sleep(_TAKEOVER_POLL_SECONDS)
+        assert quiet == 2, f"did not become idle: {counts}, {errors}"
         assert not self._pending(), f"never acknowledged: {self._pending()}"

@@ -9,6 +9,7 @@ import pytest
 from hypothesis import seed
 from hypothesis.stateful import run_state_machine_as_test
 
+from outbox.errors import StaleConsumer
 from tests.faults import sabotage
 from tests.proof.models.consumer_machine import WORKERS, ConsumerMachine
 from tests.proof.models.joined_machines import JoinedConsumerMachine, JoinedKeyOrderMachine
@@ -161,6 +162,21 @@ def test_both_workers_lose_commits_if_one_is_suspended_and_one_is_new(
     state.postgres_is_killed(name="pooled", at="before barrier")
     state.teardown()
     assert set(+state.lost_commits) == ({*WORKERS} if state.sandbox.has_pooler else {"direct"})
+
+
+@pytest.mark.extended
+def test_model_waits_for_workers_that_were_killed_just_before_a_restart(
+    with_sandbox: Callable[[Machine], Machine],
+) -> None:
+    state = with_sandbox(ConsumerMachine)()
+    state.deliver(type="paid", key="k1", version=1, record=1, bug=None)
+    state.drain_and_check()
+    state.crash_postgres("direct", "after ack")
+    for name in WORKERS:
+        state._replace(name, deployed=True)
+    state.iterate("direct")
+    assert isinstance(state.workers["direct"].error, StaleConsumer)
+    state.teardown()
 
 
 @pytest.mark.extended
