@@ -117,6 +117,23 @@ def test_refused_database_causes_no_later_deletion(services, staging, is_repaire
     services.until(lambda: _ids(services) == [1, 2, 3])
 
 
+def test_remedy_repairs_a_copy_that_was_filled_from_the_wrong_database(services, staging):
+    services.create()
+    elsewhere = f"{services.prefix}staging:"
+    services.relay(database_url=staging.url, key_prefix=elsewhere)
+    services.worker(key_prefix=elsewhere)
+    services.until_compared()
+    _stop_all(services)
+
+    services.relay()
+    services.worker()
+    services.until(lambda: (resync := services.states()[0].resync) and resync.wait == "other_source")
+    with pytest.raises(Unfinished, match=r"filled from the wrong one, run .* --new-source"):
+        services.resync()
+    services.resync(is_new_source=True)
+    assert not services.differing()
+
+
 def _keep_offers_too(services, **options):
     services.catalog.execute(f"CREATE TABLE offers {SHAPE}; INSERT INTO offers VALUES (50)")
     services.catalog.execute("SELECT outbox_record_changes('offers', 'offers', 'offer', ARRAY['cents', 'name'])")
@@ -143,6 +160,24 @@ def test_shared_table_follows_both_topics_and_is_never_swept(services, schema):
     assert services.states()[0].outcome.pure_table is None
     services.catalog.execute("INSERT INTO offers VALUES (51); DELETE FROM products WHERE id = 1")
     services.until(lambda: _ids(services) == [2, 3, 50, 51])
+
+
+def test_copy_whose_topic_has_changed_is_resynced_after_the_wait_that_the_remedy_names(services):
+    services.create()
+    services.stop(services.start())
+    services.catalog.execute(f"CREATE TABLE offers {SHAPE}; INSERT INTO offers VALUES (50)")
+    services.catalog.execute("SELECT outbox_record_changes('offers', 'offers', 'offer', ARRAY['cents', 'name'])")
+    moved = Consumer("store", topics=["offers"])
+    moved.keep_copy("prices", topic="offers", type="offer")
+    services.worker(moved)
+    services.until(lambda: 50 in _ids(services))
+    with pytest.raises(SettingsError, match="changed its topic, try again five minutes after"):
+        services.resync(moved)
+
+    services.store.execute("UPDATE consumer_retention SET seen_at = seen_at - interval '5 minutes'")
+    services.until(lambda: len(services.states()) == 1)
+    assert services.resync(moved) == Differences(extra=3)
+    assert _ids(services) == [50]
 
 
 def test_topic_of_the_same_name_from_another_database_is_no_renaming(services, staging):

@@ -1,5 +1,6 @@
 """What a relay answers to requests for snapshots, and what those can cost it."""
 
+import math
 import uuid
 from concurrent.futures import ThreadPoolExecutor
 from types import SimpleNamespace
@@ -7,8 +8,9 @@ from unittest import mock
 
 import pytest
 
+from outbox import clock
 from outbox.doctor.table_checks import check_recorded_tables
-from outbox.errors import NodeUnavailable
+from outbox.errors import AlreadySealed, NodeUnavailable
 from outbox.store import Store
 from outbox.store.snapshots import _TAKE, Snapshots
 from outbox.transport import Router
@@ -302,6 +304,38 @@ def test_repeated_cancellation_is_a_failure_unless_migrations_caused_it(
         loop_clock.advance(120)
     assert ask(floor).is_refused != is_migration
     assert caplog.text.count("canceled the snapshot") == 2 * is_migration
+
+
+def test_cancellation_for_a_migration_does_not_excuse_the_next_failure(services, start_slow_scan, caplog):
+    caplog.set_level("INFO")
+    scanner = services.loops[0]._snapshots.scanner
+    start_slow_scan()
+    migrate(services, "ALTER TABLE products ADD note text")
+    scanner._background._thread.join()
+    loop_clock.advance(120)
+    start_slow_scan()
+    services.catalog.execute(SLEEPING.replace("count(*)", "pg_cancel_backend(pid)"))
+    scanner._background._thread.join()
+    assert caplog.text.count("canceled the snapshot") == 1
+
+
+def test_scan_gives_way_after_its_relay_has_become_a_standby(services, start_slow_scan):
+    [relay] = services.loops
+    start_slow_scan()
+    with mock.patch.object(relay, "_drain", side_effect=AlreadySealed("another relay is active")):
+        migrate(services, "ALTER TABLE products ADD note text")
+        assert relay.run_once().standing_by
+    assert not services.catalog.value(SLEEPING)
+
+
+def test_relay_wakes_to_look_for_migrations_only_during_a_scan(services, start_slow_scan):
+    scanner = services.loops[0]._snapshots.scanner
+    assert scanner.due_at == math.inf
+    start_slow_scan()
+    assert scanner.due_at < clock.monotonic() + 1
+    migrate(services, "ALTER TABLE products ADD note text")
+    scanner._background._thread.join()
+    assert scanner.due_at == math.inf
 
 
 def test_scan_does_not_give_way_to_the_maintenance_of_the_outbox(services, start_slow_scan):
