@@ -159,7 +159,7 @@ class RecordingMaintenance:
 
     def _has_events(self, connection: Connection, table: RecordedTable, partition: int, events: int | None) -> bool:
         with connection.transaction():
-            # Both queries share one snapshot, so a recorded row's event is visible too.
+            # The queries share one snapshot, so a recorded row's event is visible too.
             self._execute(connection, "SET TRANSACTION ISOLATION LEVEL REPEATABLE READ")
             self._execute(connection, "SET LOCAL jit = off")
             self._execute(connection, "SET LOCAL statement_timeout = 0")  # a scan that is cut short would be repeated
