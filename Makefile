@@ -133,7 +133,7 @@ combinations: export PYTHONDONTWRITEBYTECODE =
 combinations: $(READY)  ## run one application over every pair of stacks, launchers, add-ons, routes and faults, resumably; see ARGS=--help
 	@$(BIN)/python -m tests.proof.combinations $(ARGS)
 
-crash-points: $(READY)  ## crash each process at every server round trip (over an hour); see ARGS=--help
+crash-points: $(READY)  ## crash each process at every server round trip (40 minutes); see ARGS=--help
 	@$(BIN)/python -m tests.proof.crash_points $(ARGS)
 
 models: $(READY)  ## compare random operations with a reference model: make models ARGS="--steps 10000 --seed 2"
