@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import gc
 import logging
+import signal
 from collections.abc import Callable, Generator, Iterator
 from contextlib import AbstractContextManager, ExitStack, closing, nullcontext
 from functools import partial
@@ -37,6 +38,13 @@ _HINTS = {
 #: These add no coverage of the Redis client: memory uses none, and the servers receive the same commands as Valkey.
 _OTHER_BACKENDS = {"memory", "redis7", "redis8"}
 _LONG_TIMEOUT_SECONDS = 600  # only detects hangs: a busy machine can be ten times slower than an idle one
+
+
+@pytest.fixture(scope="session", autouse=True)
+def _interruptible_children() -> None:
+    """Undo a shell's ignoring of SIGINT in a background job. The processes that tests interrupt would inherit it."""
+    if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:
+        signal.signal(signal.SIGINT, signal.default_int_handler)
 
 
 @pytest.fixture(scope="session", autouse=True)
