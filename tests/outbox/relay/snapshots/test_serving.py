@@ -8,9 +8,9 @@ from unittest import mock
 
 import pytest
 
-from outbox import clock
 from outbox.doctor.table_checks import check_recorded_tables
 from outbox.errors import AlreadySealed, NodeUnavailable
+from outbox.scheduler import Scheduler
 from outbox.store import Store
 from outbox.store.snapshots import _TAKE, Snapshots
 from outbox.transport import Router
@@ -329,10 +329,13 @@ def test_scan_gives_way_after_its_relay_has_become_a_standby(services, start_slo
 
 
 def test_relay_wakes_to_look_for_migrations_only_during_a_scan(services, start_slow_scan):
-    scanner = services.loops[0]._snapshots.scanner
+    [relay] = services.loops
+    scanner = relay._snapshots.scanner
     assert scanner.due_at == math.inf
     start_slow_scan()
-    assert scanner.due_at < clock.monotonic() + 1
+    assert scanner.due_at <= loop_clock.now() + 0.25
+    with mock.patch.object(relay, "_after_publishing", Scheduler()):  # its tasks may be due sooner
+        assert relay._due_at <= scanner.due_at
     migrate(services, "ALTER TABLE products ADD note text")
     scanner._background._thread.join()
     assert scanner.due_at == math.inf
