@@ -176,7 +176,7 @@ def test_model_waits_for_workers_that_were_killed_just_before_a_restart(
         state._replace(name, deployed=True)
     state.iterate("direct")
     assert isinstance(state.workers["direct"].error, StaleConsumer)
-    state.teardown()
+    state.teardown()  # fails unless the workers take over and become idle
 
 
 @pytest.mark.extended
