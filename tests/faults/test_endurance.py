@@ -24,6 +24,15 @@ def test_table_that_fills_and_is_then_cleaned_periodically_has_not_grown():
     assert grown("outbox, rows", filling + cleaned) == []
 
 
+def test_phase_of_a_long_cleanup_cycle_is_not_growth():
+    cycle = [200] * 20 + [280] * 20
+    assert grown("outbox table, KiB", cycle * 9) == []
+
+
+def test_few_slow_samples_are_not_growth_of_latency():
+    assert grown("order latency, ms", [6] * 355 + [1000] * 5) == []
+
+
 @pytest.mark.extended
 @pytest.mark.timeout(600)
 @pytest.mark.xdist_group("soak")

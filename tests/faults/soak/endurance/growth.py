@@ -32,17 +32,24 @@ class Comparison:
 
 
 def compare(samples):
-    """Compare each figure's medians over the second and the last eighth. In the first, the tables are filling."""
+    """Compare each figure's averages over the second and the last eighth. In the first, the tables are filling."""
     length = max(1, len(samples) // 8)
     early = samples[length : 2 * length]
     late = samples[-length:]
     names = sorted({name for sample in early + late for name in sample})
-    return [Comparison(name, _median(early, name), _median(late, name)) for name in names]
+    return [Comparison(name, _average(early, name), _average(late, name)) for name in names]
 
 
 def violations(comparisons):
     return [f"has grown: {each}" for each in comparisons if each.has_grown]
 
 
-def _median(samples, name):
-    return statistics.median(sample.get(name, 0) for sample in samples)
+def _average(samples, name):
+    """Return the median of a latency, which has outliers, and the mean of any other figure.
+
+    A table's size follows its cleanup cycle, so that its median jumps between the cycle's levels.
+    """
+    values = [sample.get(name, 0) for sample in samples]
+    if name.endswith(", ms"):
+        return statistics.median(values)
+    return statistics.fmean(values)
