@@ -1,9 +1,14 @@
 """A short endurance run, and its check for growth. ``make endurance`` runs the full version."""
 
+import os
+import subprocess
+import sys
+
 import pytest
 
 from tests.faults.soak.endurance import growth
 from tests.faults.soak.endurance.run import Endurance
+from tests.faults.soak.endurance.samples import of_process
 
 
 def grown(name, values):
@@ -12,7 +17,12 @@ def grown(name, values):
 
 @pytest.mark.parametrize(
     ("name", "start", "step"),
-    [("memory, MiB", 250, 0.1), ("process, descriptors", 40, 0.02), ("outbox indexes, KiB", 200, 1)],
+    [
+        ("memory, MiB", 250, 0.1),
+        ("process, descriptors", 40, 0.02),
+        ("process, sockets", 20, 0.03),
+        ("outbox indexes, KiB", 200, 1),
+    ],
 )
 def test_slow_leak_counts_as_growth(name, start, step):
     assert grown(name, [start + step * number for number in range(360)]) == [name]
@@ -31,6 +41,23 @@ def test_phase_of_a_long_cleanup_cycle_is_not_growth():
 
 def test_few_slow_samples_are_not_growth_of_latency():
     assert grown("order latency, ms", [6] * 355 + [1000] * 5) == []
+
+
+def test_connection_pools_that_fill_late_have_not_grown():
+    assert grown("process, sockets", [20] * 180 + [25] * 180) == []
+
+
+def test_sockets_are_counted_apart_from_other_descriptors():
+    script = "import socket; print(flush=True); input(); kept = socket.socketpair(); print(flush=True); input()"
+    with subprocess.Popen([sys.executable, "-c", script], stdin=subprocess.PIPE, stdout=subprocess.PIPE) as process:
+        process.stdout.readline()
+        before = of_process(process.pid)
+        os.write(process.stdin.fileno(), b"\n")
+        process.stdout.readline()
+        after = of_process(process.pid)
+        process.communicate(b"\n")
+    assert after["process, sockets"] == before["process, sockets"] + 2
+    assert after["process, descriptors"] == before["process, descriptors"] > 0
 
 
 @pytest.mark.extended

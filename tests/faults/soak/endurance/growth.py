@@ -11,6 +11,7 @@ _NOISE = {
     "rows": (1.25, 20),
     "elements": (1.25, 20),
     "keys": (1.1, 10),
+    "sockets": (1, 6),  # a pool keeps the connections of its busiest moment, which can come at any time
 }
 _NOISE_OF_OTHER_COUNTS = (1, 3)
 

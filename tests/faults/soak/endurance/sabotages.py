@@ -184,6 +184,7 @@ SABOTAGES = [
     # The process needs a moment to handle a signal.
     _growth("store relay: memory, MiB", _leak(leaks.MEMORY), moment=8),
     _growth("store relay: process, descriptors", _leak(leaks.DESCRIPTORS), moment=8),
+    _growth("store relay: process, sockets", _leak(leaks.SOCKETS), moment=8),
     _growth("store relay: process, threads", _leak(leaks.THREADS), moment=8),
     _growth("catalog: database, connections", _leak_postgres_connections),
     _growth("catalog: database, functions", _sql("catalog", _ADD_FUNCTIONS)),
