@@ -49,8 +49,9 @@ _AGING = """
     UPDATE consumer_checkpoints SET updated_at = updated_at - interval '1 day'
     WHERE updated_at BETWEEN now() - interval '1 day' AND now() - interval '3 minutes';
 """
-#: Autovacuum waits for 50 dead rows, so these small tables would reach their steady size only after the first quarter.
-_VACUUM = "VACUUM outbox_snapshots, consumer_copies"
+#: Autovacuum waits for 50 dead rows, so the two small tables would reach their steady size only after the first
+#: quarter. An index keeps the size of its longest wait for a vacuum, and autovacuum's intervals vary.
+_VACUUM = "VACUUM outbox_snapshots, consumer_copies, entity_versions"
 _REJECTION = re.compile(rf".*Reject: {logs.INJECTED}.* action=dead_letter$", re.MULTILINE)
 SAMPLE_SECONDS = 15
 #: A product that differs from its copy in this many consecutive samples has lost an event.
