@@ -47,6 +47,7 @@ def test_connection_pools_that_fill_late_have_not_grown():
     assert grown("process, sockets", [20] * 180 + [25] * 180) == []
 
 
+@pytest.mark.skipif(sys.platform != "linux", reason="requires /proc")
 def test_sockets_are_counted_apart_from_other_descriptors():
     script = "import socket; print(flush=True); input(); kept = socket.socketpair(); print(flush=True); input()"
     with subprocess.Popen([sys.executable, "-c", script], stdin=subprocess.PIPE, stdout=subprocess.PIPE) as process:
