@@ -49,7 +49,7 @@ def test_connection_pools_that_fill_late_have_not_grown():
 
 @pytest.mark.skipif(sys.platform != "linux", reason="requires /proc")
 def test_sockets_are_counted_apart_from_other_descriptors():
-    script = "import socket; print(flush=True); input(); kept = socket.socketpair(); print(flush=True); input()"
+    script = "import socket; print(flush=True); input(); unconnected = socket.socket(); print(flush=True); input()"
     with subprocess.Popen([sys.executable, "-c", script], stdin=subprocess.PIPE, stdout=subprocess.PIPE) as process:
         process.stdout.readline()
         before = of_process(process.pid)
@@ -57,7 +57,7 @@ def test_sockets_are_counted_apart_from_other_descriptors():
         process.stdout.readline()
         after = of_process(process.pid)
         process.communicate(b"\n")
-    assert after["process, sockets"] == before["process, sockets"] + 2
+    assert after["process, sockets"] == before["process, sockets"] + 1
     assert after["process, descriptors"] == before["process, descriptors"] > 0
 
 
