@@ -9,7 +9,7 @@ import sys
 import tempfile
 from collections import Counter
 from collections.abc import Callable, Iterator
-from contextlib import closing, suppress
+from contextlib import closing
 from pathlib import Path
 from typing import Any
 
@@ -27,6 +27,7 @@ from pytest_outbox import missing
 from tests.support import forkserver, loop_clock
 from tests.support.cluster import Cluster
 from tests.support.consumer_harness import ConsumerHarness
+from tests.support.descriptors import descriptor_targets
 from tests.support.paths import ROOT
 from tests.support.process_tree import children, start_consumer, wait_for_processes
 from tests.support.process_tree import site as site
@@ -232,11 +233,7 @@ def test_inherited_relay_is_refused_and_the_parent_continues(database_url: str, 
 
 
 def sockets_of(pid: int) -> set[str]:
-    targets = set()
-    for descriptor in Path(f"/proc/{pid}/fd").iterdir():
-        with suppress(FileNotFoundError):  # closed since the listing
-            targets.add(os.readlink(descriptor))
-    return {target for target in targets if target.startswith("socket:")}
+    return {target for target in descriptor_targets(pid) if target.startswith("socket:")}
 
 
 @pytest.mark.long

@@ -1,11 +1,11 @@
 """Measure what could grow. A figure's name ends with its unit."""
 
 from collections import Counter
-from contextlib import suppress
-from pathlib import Path
 
 import psutil
 from psycopg import sql
+
+from tests.support.descriptors import descriptor_targets
 
 _KIB = 1024
 #: The library's tables, with their partitions, and the kept copy.
@@ -35,18 +35,11 @@ def of_process(pid):
     for process in (parent, *parent.children(recursive=True)):
         memory = process.memory_full_info()
         figures["memory, MiB"] += (memory.rss + memory.swap) / _KIB**2
-        for target in _descriptor_targets(process.pid):
+        for target in descriptor_targets(process.pid):
             unit = "sockets" if target.startswith("socket:") else "descriptors"
             figures[f"process, {unit}"] += 1
         figures["process, threads"] += process.num_threads()
     return figures
-
-
-def _descriptor_targets(pid):
-    """Yield what each descriptor refers to. psutil's list of connections omits a socket that its peer has reset."""
-    for link in Path(f"/proc/{pid}/fd").iterdir():
-        with suppress(FileNotFoundError):  # closed since the listing
-            yield str(link.readlink())
 
 
 def of_database(db):
