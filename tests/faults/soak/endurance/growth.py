@@ -48,7 +48,7 @@ def violations(comparisons):
 def _average(samples, name):
     """Return the median of a latency, which has outliers, and the mean of any other figure.
 
-    A table's size follows its cleanup cycle, so that its median jumps between the cycle's levels.
+    A table's size rises and falls with each cleanup, so its median depends on where in that cycle the samples begin.
     """
     values = [sample.get(name, 0) for sample in samples]
     if name.endswith(", ms"):

@@ -49,8 +49,8 @@ _AGING = """
     UPDATE consumer_checkpoints SET updated_at = updated_at - interval '1 day'
     WHERE updated_at BETWEEN now() - interval '1 day' AND now() - interval '3 minutes';
 """
-#: Autovacuum waits for 50 dead rows, so the two small tables would reach their steady size only after the first
-#: quarter. An index keeps the size of its longest wait for a vacuum, and autovacuum's intervals vary.
+#: Autovacuum waits for 50 dead rows, so `outbox_snapshots` and `consumer_copies` would reach their steady size only
+#: after the first quarter. The index of `entity_versions` grows whenever a vacuum comes late, and never shrinks.
 _VACUUM = "VACUUM outbox_snapshots, consumer_copies, entity_versions"
 _REJECTION = re.compile(rf".*Reject: {logs.INJECTED}.* action=dead_letter$", re.MULTILINE)
 SAMPLE_SECONDS = 15
