@@ -317,6 +317,7 @@ def test_cancellation_for_a_migration_does_not_excuse_the_next_failure(services,
     services.catalog.execute(SLEEPING.replace("count(*)", "pg_cancel_backend(pid)"))
     scanner._background._thread.join()
     assert caplog.text.count("canceled the snapshot") == 1
+    assert scanner._failed_topics == {"products"}
 
 
 def test_scan_gives_way_after_its_relay_has_become_a_standby(services, start_slow_scan):
