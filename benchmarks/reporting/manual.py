@@ -36,6 +36,8 @@ _STEADY_HEADLINES = {
     "outbox-consumer, Django": "With Django",
     "django-reliable-outbox": "django-reliable-outbox",
 }
+#: Each table names these versions itself, because the suites are measured at different times.
+_OWN_VERSIONS = ("outbox-consumer", "commit")
 #: The prefix of the `writer` rows that have their own table.
 _DJANGO_PRODUCER = "Django: "
 #: The backlog rows of the headline figures: title, suite and variant.
@@ -49,7 +51,7 @@ _BACKLOG_HEADLINES = (
 
 
 def markdown(results: dict[str, Any], suite: str) -> Iterator[str]:
-    """Yield a suite's Markdown table, followed by its size, its date and any differences in its environment."""
+    """Yield a suite's Markdown table, followed by its size, date, library version and other differences in setting."""
     if suite not in results["suites"]:
         yield NOT_MEASURED
         return
@@ -72,10 +74,11 @@ def markdown(results: dict[str, Any], suite: str) -> Iterator[str]:
         yield from _format(_plain_table(variants, _COLUMNS.get(suite, _DEFAULT_COLUMNS)))
     if suite == "steady":
         yield _against_peer(shown)
+    environment = found.get("environment", results)
     common = _setting_items(results)
-    differences = ", ".join(item for item in _setting_items(found.get("environment", results)) if item not in common)
-    environment = f" with {differences}" if differences else ""
-    yield f"\n{extent}, measured on {found['date'][:10]}{environment}."
+    differences = [item for item in _setting_items(environment) if item not in common]
+    measured = [f"{name} {version}" for name, version in environment["versions"].items() if name in _OWN_VERSIONS]
+    yield f"\n{extent}, measured on {found['date'][:10]} with {', '.join(differences + measured)}."
 
 
 def _format(rows: list[list[str]]) -> Iterator[str]:
@@ -283,6 +286,7 @@ def setting(results: dict[str, Any]) -> Iterator[str]:
     """Yield the hardware, versions and server settings as Markdown."""
     machine = results["machine"]
     yield f"* {machine['cores']} cores ({machine['processor']}), {machine['memory_gb']} GB, {machine['system']}"
-    yield f"* {', '.join(f'{name} {version}' for name, version in results['versions'].items())}"
+    versions = [f"{name} {version}" for name, version in results["versions"].items() if name not in _OWN_VERSIONS]
+    yield f"* {', '.join(versions)}"
     for server, settings in results["settings"].items():
         yield f"* {server}: {', '.join(f'`{name} {each}`' for name, each in settings.items())}"

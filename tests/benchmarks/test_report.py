@@ -98,6 +98,14 @@ def test_publishing_one_suite_keeps_the_others_and_their_environment() -> None:
     assert report.merge(published, results | {"suites": published["suites"]})["machine"]["cores"] == 64
 
 
+def test_each_table_names_the_library_version_that_it_measured() -> None:
+    published = json.loads((ROOT / "docs/reference/benchmarks.json").read_text())
+    assert "outbox-consumer" not in "\n".join(manual.setting(published))
+    for name, suite in published["suites"].items():
+        version = suite.get("environment", published)["versions"]["outbox-consumer"]
+        assert f"outbox-consumer {version}" in list(manual.markdown(published, name))[-1]
+
+
 def steady_suite() -> dict[str, Any]:
     """Three rounds, in which our CPU time is 1.5, 2 and 3 times the baseline's and our latency half of it."""
     rounds = [
