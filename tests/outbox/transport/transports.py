@@ -19,6 +19,7 @@ from outbox.transport import (
     StreamTransport,
     Wait,
 )
+from outbox.transport.stream.replies import entry_order
 from tests.support.cluster import Cluster
 
 GROUP = "wallet"
@@ -194,6 +195,15 @@ def part(seq: int, expected: Marker | None = None, stream: str = "a", events: in
     names = [f"{seq}.{n}" for n in range(events)]
     run = Run(["data", "id", "type"], [[name.encode() for name in names], names, ["t"] * events])
     return Part(stream, expected, options.pop("marker", marker(seq)), [run] if events else [], **options)
+
+
+def later_ids(client: Any, key: str, count: int) -> list[str]:
+    """Return entry IDs that follow the stream's last one, even after the stream is deleted.
+
+    With `*`, a stream that is recreated within the same millisecond gets the deleted entries' IDs again.
+    """
+    milliseconds, _ = entry_order(client.xinfo_stream(key)["last-generated-id"].decode())
+    return [f"{milliseconds + 1}-{number}" for number in range(count)]
 
 
 def names(deliveries: list[Delivery]) -> list[str]:

@@ -13,6 +13,7 @@ from outbox.relay import Counts
 from outbox.telemetry import Measurement, StreamBehind
 from outbox.transport import Marker, Part, StreamTransport
 from tests.outbox.relay.groups import GROUP, ManualGroup, acked, eager_relay
+from tests.outbox.transport.transports import later_ids
 from tests.support import loop_clock
 from tests.support.relay_harness import TOPIC, RelayHarness, drain
 from tests.support.waiting import eventually
@@ -258,10 +259,11 @@ def test_externally_replaced_stream_is_republished(harness: RelayHarness) -> Non
     relay, group = eager_relay(harness), ManualGroup(harness)
     ids = harness.write(3)
     relay()
+    later = later_ids(harness.redis, harness.key(), 5)
     with harness.redis.pipeline() as pipeline:
         pipeline.delete(harness.key())
-        for _ in range(5):
-            pipeline.xadd(harness.key(), {"id": "external"})
+        for entry_id in later:
+            pipeline.xadd(harness.key(), {"id": "external"}, entry_id)
         pipeline.execute()
     relay()
     group = ManualGroup(harness, "another")

@@ -20,6 +20,7 @@ from tests.outbox.transport.transports import (
     GROUP,
     Server,
     label,
+    later_ids,
     marker,
     names,
     part,
@@ -161,10 +162,11 @@ def test_externally_recreated_stream_has_no_marker(server: Server) -> None:
     publish_batches(server, 1, 2)
     server.add("a", {b"a": b"external"})
     assert server.transport.markers(["a"]) == {"a": marker(2)}
-    for first in ("1-1", "*"):
+    later = later_ids(server.raw, server.key("a"), 8)
+    for entry_ids in (["1-1", *later], later):
         server.raw.delete(server.key("a"))
-        for number in range(8):
-            server.raw.xadd(server.key("a"), {b"a": b"external"}, first if number == 0 else "*")
+        for entry_id in entry_ids:
+            server.raw.xadd(server.key("a"), {b"a": b"external"}, entry_id)
             assert server.transport.markers(["a"]) == {"a": None}
 
 
