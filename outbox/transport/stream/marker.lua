@@ -41,7 +41,8 @@ local function earlier(a, b)  -- whether stream id a is before b; both parts are
   return less(a1, b1) or (a1 == b1 and less(a2, b2))
 end
 
--- Return whether the stream was recreated since `last` and `added` were saved.
+-- Return whether the stream was recreated since `last` and `added` were saved. Streams have no identity, so one that an
+-- external client has refilled passes for the original if its IDs and counts fit (see docs/operations/running.md).
 local function was_recreated(stream, last, added)
   local extra = stream['entries-added'] - added
   local newest, first = stream['last-generated-id'], stream['recorded-first-entry-id']

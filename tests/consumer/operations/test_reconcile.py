@@ -19,6 +19,7 @@ from consumer.operations.reconcile import Report, reconcile
 from outbox.embedded import ValkeyServer
 from outbox.store import Store
 from outbox.transport import replay_stream
+from tests.outbox.relay.groups import eager_relay
 from tests.support import forkserver
 from tests.support.paths import ROOT
 from tests.support.relay_harness import TOPIC, RelayHarness, drain, ledger
@@ -234,6 +235,23 @@ def test_an_interrupted_repair_can_be_resumed(harness: RelayHarness, tmp_path: P
     assert harness.start(*REPAIR, log=log).wait(60) == 3
     assert "\n200 missing" in log.read_text()
     assert harness.length(stream) == 700
+    assert harness.consume() == Counter(dict.fromkeys(ids, 1))
+
+
+@pytest.mark.long
+def test_repair_restores_events_of_a_stream_that_was_replaced_with_the_same_ids(harness: RelayHarness) -> None:
+    """The relay takes such a stream for the original, so the manual prescribes a repair."""
+    ids = harness.write(3)
+    relay = eager_relay(harness)
+    relay()
+    entries = harness.redis.xrange(harness.key())
+    harness.redis.delete(harness.key())
+    for entry_id, _ in entries:
+        harness.redis.xadd(harness.key(), {"id": "external"}, entry_id)
+    relay()
+    assert harness.consume().total() == 0
+    repair = command(harness, "--grace", "0", "--repair")
+    assert repair.returncode == 3, repair.stderr
     assert harness.consume() == Counter(dict.fromkeys(ids, 1))
 
 
