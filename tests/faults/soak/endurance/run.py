@@ -50,7 +50,7 @@ _AGING = """
     WHERE updated_at BETWEEN now() - interval '1 day' AND now() - interval '3 minutes';
 """
 #: Autovacuum waits for 50 dead rows, so `outbox_snapshots` and `consumer_copies` would reach their steady size only
-#: after the first quarter. The index of `entity_versions` grows whenever a vacuum comes late, and never shrinks.
+#: after the first quarter. The indexes of `entity_versions` never shrink, and grow less with regular vacuums.
 _VACUUM = "VACUUM outbox_snapshots, consumer_copies, entity_versions"
 _REJECTION = re.compile(rf".*Reject: {logs.INJECTED}.* action=dead_letter$", re.MULTILINE)
 SAMPLE_SECONDS = 15
