@@ -37,6 +37,7 @@ RELEASES = {
     "f21d2eee": ("outbox_0015", "consumer_0019"),
     "99e12181": ("outbox_0016", "consumer_0019"),
     "79d3a988": ("outbox_0018", "consumer_0020"),
+    "22e96207": ("outbox_0021", "consumer_0021"),
 }
 #: Releases that CI omits, because the next one has the same revisions.
 EXTENDED = {"d14fcc0d"}

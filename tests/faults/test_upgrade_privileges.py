@@ -78,6 +78,8 @@ def test_each_role_has_the_same_access_after_the_upgrade(commit, upgrade, releas
     def access():
         return {role: set(db.execute(ACCESS, {"role": role})) for role in roles}
 
+    if commit == "22e96207":  # as its doctor advises
+        db.execute(f"GRANT SELECT, INSERT, UPDATE, DELETE, INSERT (data) ON outbox_snapshots TO {relay}")
     if commit == "79d3a988":  # as its migrations have left a site that was revoked before
         db.execute(f"GRANT SELECT, INSERT, UPDATE, DELETE ON outbox_snapshots TO {relay}")
         before = access()
