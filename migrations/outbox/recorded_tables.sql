@@ -325,7 +325,12 @@ BEGIN
     END LOOP;
     EXECUTE format(
         'GRANT EXECUTE ON FUNCTION %s TO %s', recorder, (SELECT relowner::regrole FROM pg_class WHERE oid = p_table));
-    PERFORM "public"._outbox_add_triggers(p_table, recorder);
+    -- The handler makes this a subtransaction. The triggers' xmin then changes even if this transaction alters them.
+    BEGIN
+        PERFORM "public"._outbox_add_triggers(p_table, recorder);
+    EXCEPTION WHEN OTHERS THEN
+        RAISE;
+    END;
     PERFORM "public"._outbox_write_entry_points(definition ->> 'topic');
 END
 $$;

@@ -24,17 +24,63 @@ CREATE FUNCTION _outbox_can_note() RETURNS boolean LANGUAGE sql STABLE AS $$
     SELECT has_table_privilege('"public".outbox_recordings', 'UPDATE')
 $$;
 
+-- Returns a topic's row of outbox_recordings, or NULL if there is none or the role cannot read it.
+CREATE FUNCTION _outbox_state(p_topic text) RETURNS jsonb LANGUAGE plpgsql STABLE AS $$
+BEGIN
+    IF NOT has_table_privilege('"public".outbox_recordings', 'SELECT') THEN
+        RETURN NULL;
+    END IF;
+    RETURN (SELECT to_jsonb(state) FROM "public".outbox_recordings state WHERE topic = p_topic);
+END
+$$;
+
+-- Returns what ALTER TYPE can change about the stored values of a type, at any depth: each enum value's label, and
+-- each composite type's attributes. The keys are OIDs. An added enum value adds a member and changes no other.
+CREATE FUNCTION _outbox_labels(p_type oid) RETURNS jsonb LANGUAGE plpgsql STABLE AS $$
+BEGIN
+    IF p_type < 16384 THEN  -- built in
+        RETURN '{}';
+    END IF;
+    RETURN (
+        WITH RECURSIVE types (type) AS (
+            SELECT p_type
+            UNION
+            SELECT contained FROM types JOIN pg_type t ON t.oid = type, LATERAL (
+                VALUES (typbasetype), (typelem)
+                UNION ALL
+                SELECT atttypid FROM pg_attribute WHERE attrelid = typrelid AND attnum > 0
+                UNION ALL
+                SELECT rngsubtype FROM pg_range WHERE type IN (rngtypid, rngmultitypid)
+            ) contents (contained)
+            WHERE contained >= 16384
+        ), attributes AS (
+            SELECT attrelid, attnum, attname FROM pg_type t JOIN pg_attribute ON attrelid = typrelid
+            WHERE t.oid = ANY (ARRAY(TABLE types)) AND attnum > 0 AND NOT attisdropped
+        )
+        SELECT coalesce(jsonb_object_agg(id, label), '{}') FROM (
+            SELECT oid::text, enumlabel::text FROM pg_enum WHERE enumtypid = ANY (ARRAY(TABLE types))
+            UNION ALL
+            SELECT concat(attrelid, '.', attnum), attname FROM attributes
+            UNION ALL
+            SELECT concat(attrelid, '.'), count(*)::text FROM attributes GROUP BY attrelid
+        ) labels (id, label));
+END
+$$;
+
 -- Describes a recorded table, or returns NULL if there is none. Waits for no lock. The status calls this for every
 -- table, and planning would take most of that time.
 --
 -- catalog   changes in a restore or pg_upgrade, after which OIDs cannot be compared
 -- system    the cluster's identifier, if it is readable, because restores into two new clusters can assign equal OIDs
--- columns   see _outbox_columns
+-- columns   see _outbox_columns and _outbox_labels
 -- parts     the partitions, or else the table itself, which has an empty name
 --   link         changes when a partition is attached again
 --   has_rows     see _outbox_has_pages. Version 0.7.0 omitted it, and stored only the parts that had rows.
 --   is_guarded   whether it has a TRUNCATE trigger
 --   is_counted   whether it has statistics. TRUNCATE resets them, and so does a conversion that finds no rows.
+--   triggers     changes when one of them is disabled, enabled or replaced. Freezing a row does not change its xmin.
+--
+-- A shape from before outbox_0024 has neither labels nor triggers, so they are not compared with it.
 CREATE FUNCTION _outbox_shape(p_topic text) RETURNS jsonb
 LANGUAGE plpgsql STABLE SET search_path = pg_catalog, pg_temp SET plan_cache_mode = force_generic_plan AS $$
 DECLARE
@@ -56,7 +102,9 @@ BEGIN
         'catalog', ARRAY[recording.recorder::oid, recording.marker],
         'system', system_id,
         'columns', (
-            SELECT jsonb_agg(c ORDER BY place)
+            SELECT jsonb_agg(to_jsonb(c) || jsonb_build_object('labels', (
+                SELECT "public"._outbox_labels(atttypid) FROM pg_attribute
+                WHERE attrelid = recording.relation AND attnum = c.attnum)) ORDER BY place)
             FROM "public"._outbox_columns(recording.relation, recording.definition) c),
         'parts', (
             SELECT coalesce(jsonb_agg(part ORDER BY relation), '[]') FROM (
@@ -68,7 +116,9 @@ BEGIN
                        END AS link,
                        oid = recording.relation OR EXISTS (
                            SELECT FROM pg_trigger WHERE tgrelid = c.oid AND tgname = 'outbox_truncate_partition'
-                       ) AS is_guarded
+                       ) AS is_guarded,
+                       ARRAY(SELECT concat(xmin, tgenabled) FROM pg_trigger
+                             WHERE tgrelid = c.oid AND tgfoid = recording.recorder ORDER BY tgname) AS triggers
                 FROM pg_class c
                 WHERE oid = ANY (ARRAY(SELECT "public"._outbox_members(recording.relation))) AND relkind = 'r') part));
 END
@@ -88,14 +138,39 @@ CREATE FUNCTION _outbox_is_same_catalog(p_known jsonb, p_shape jsonb) RETURNS bo
     SELECT p_known -> 'catalog' = p_shape -> 'catalog' AND (p_known ->> 'system' = p_shape ->> 'system') IS NOT FALSE
 $$;
 
--- Pairs the parts of two shapes. is_new marks a partition that has had rows since it was first seen.
+-- Returns true only if a partition was made with PARTITION OF, and so began empty, as were any partitions above it.
+--
+-- ATTACH PARTITION updates the pg_attribute row of every column, but of no system column. A column whose row is from
+-- the same command as that of ctid therefore proves it. A default updates the row too, so there may be no proof.
+CREATE FUNCTION _outbox_began_empty(p_partition oid) RETURNS boolean LANGUAGE sql STABLE AS $$
+    SELECT bool_and(EXISTS (
+        SELECT FROM pg_attribute own JOIN pg_attribute system USING (attrelid)
+        WHERE attrelid = c.oid AND own.attinhcount > 0 AND system.attname = 'ctid'
+            AND own.xmin = system.xmin AND own.cmin = system.cmin)) IS TRUE
+    FROM pg_partition_ancestors(p_partition) JOIN pg_class c ON c.oid = relid WHERE relispartition
+$$;
+
+-- Returns whether a partition's row trigger was disabled or enabled since its creation, from which its row in pg_depend
+-- dates. The call enables that of a subscribed table. An attempt to change a row, which sets xmax, overwrites its cmin.
+CREATE FUNCTION _outbox_was_switched(p_partition oid) RETURNS boolean LANGUAGE sql STABLE AS $$
+    SELECT EXISTS (
+        SELECT FROM pg_trigger t JOIN pg_depend d ON (classid, objid, refobjid) = (t.tableoid, t.oid, tgfoid)
+        WHERE tgrelid = p_partition AND tgname = 'outbox_changes' AND (
+            t.xmin <> d.xmin
+            OR tgenabled <> 'A' AND t.xmax = '0' AND t.cmin::text::bigint > d.cmin::text::bigint))
+$$;
+
+-- Pairs the parts of a stored shape and the present one. is_new marks a partition that has had rows since it was first
+-- seen, if the catalog does not show whether they were recorded.
 CREATE FUNCTION _outbox_pairs(p_known jsonb, p_shape jsonb)
-RETURNS TABLE (earlier jsonb, part jsonb, is_new boolean) LANGUAGE sql IMMUTABLE AS $$
+RETURNS TABLE (earlier jsonb, part jsonb, is_new boolean) LANGUAGE sql STABLE AS $$
     WITH identity (attribute) AS (
         SELECT CASE WHEN "public"._outbox_is_same_catalog(p_known, p_shape) THEN 'link' ELSE 'name' END
     )
     SELECT earlier, part,
            p_known IS NOT NULL AND earlier IS NULL AND part -> 'has_rows' = 'true' AND part ->> 'name' <> ''
+               AND NOT "public"._outbox_began_empty((part ->> 'relation')::oid)
+               AND NOT "public"._outbox_was_switched((part ->> 'relation')::oid)
     FROM (SELECT earlier, earlier ->> attribute AS id FROM identity, jsonb_array_elements(p_known -> 'parts') earlier) e
     FULL JOIN (SELECT part, part ->> attribute AS id FROM identity, jsonb_array_elements(p_shape -> 'parts') part) p
     USING (id)
@@ -111,6 +186,8 @@ CREATE FUNCTION _outbox_differences(p_known jsonb, p_shape jsonb) RETURNS SETOF 
         SELECT earlier, part, earlier ->> 'name' AS name,
                CASE WHEN is_same_catalog THEN (earlier ->> 'relation')::oid END AS relation,
                is_same_catalog AND part -> 'file' <> earlier -> 'file' AS is_rewritten,
+               CASE WHEN earlier IS NULL THEN "public"._outbox_was_switched((part ->> 'relation')::oid)
+                   ELSE is_same_catalog AND part -> 'triggers' <> earlier -> 'triggers' END AS is_switched,
                earlier IS NOT NULL AND earlier -> 'has_rows' IS DISTINCT FROM 'false' AS had_rows,
                part -> 'has_rows' <> 'false' AS has_rows, part -> 'is_counted' = 'true' AS is_counted,
                p_known ? ('truncated ' || (earlier ->> 'relation')) AS is_truncated
@@ -129,6 +206,11 @@ CREATE FUNCTION _outbox_differences(p_known jsonb, p_shape jsonb) RETURNS SETOF 
         format('its partition %I was emptied, and has no TRUNCATE trigger', name) END
     FROM parts WHERE is_rewritten AND part -> 'is_guarded' = 'false'
     UNION ALL
+    SELECT CASE WHEN had_rows OR has_rows THEN CASE part ->> 'name'
+        WHEN '' THEN 'one of its triggers was disabled for a time'
+        ELSE format('a trigger of its partition %I was disabled for a time', part ->> 'name') END END
+    FROM parts WHERE is_switched
+    UNION ALL
     SELECT (SELECT format('its column %I was converted or replaced', now.name) FROM parts
             WHERE had_rows OR has_rows AND (is_counted OR is_rewritten IS NOT TRUE) LIMIT 1)
     FROM jsonb_to_recordset(p_known -> 'columns') AS was (place integer, attnum integer, type text, marker oid)
@@ -139,16 +221,34 @@ CREATE FUNCTION _outbox_differences(p_known jsonb, p_shape jsonb) RETURNS SETOF 
         WHEN now.attnum IS DISTINCT FROM was.attnum THEN true
         ELSE now.marker <> was.marker AND (now.type <> was.type OR (SELECT bool_or(is_rewritten) FROM parts))
     END
+    UNION ALL
+    SELECT (SELECT format('an enum value or a composite type in its column %I was altered', now.name) FROM parts
+            WHERE had_rows OR has_rows LIMIT 1)
+    FROM jsonb_to_recordset(p_known -> 'columns') AS was (place integer, type text, marker oid, labels jsonb)
+    JOIN jsonb_to_recordset(p_shape -> 'columns')
+        AS now (place integer, type text, marker oid, labels jsonb, name text) USING (place)
+    WHERE CASE
+        WHEN "public"._outbox_is_same_catalog(p_known, p_shape) THEN
+            now.marker = was.marker AND NOT now.labels @> was.labels
+        ELSE now.type = was.type
+            AND NOT jsonb_path_query_array(now.labels, '$.*') @> jsonb_path_query_array(was.labels, '$.*')
+    END
 $$;
 
 -- Stores the table's shape, and notes its differences from the stored one. Returns false if a part is locked.
 --
 -- The catalog does not show whether a new partition had its rows before it was attached. A caller who has compared
 -- them with the events lists it in p_recorded or p_unrecorded. Until then, it is left out.
+--
+-- The stored shape also has `since`, a version from after the last reported difference. Earlier events prove nothing
+-- about a new partition, because that difference may have detached the same rows. So may a later one that seemed
+-- harmless, after which kept copies resync for the new partition too.
 CREATE FUNCTION _outbox_note_shape(p_topic text, p_recorded oid[] DEFAULT '{}', p_unrecorded oid[] DEFAULT '{}')
 RETURNS boolean LANGUAGE plpgsql SET search_path = pg_catalog, pg_temp AS $$
 DECLARE
     known jsonb := (SELECT shape FROM "public".outbox_recordings WHERE topic = p_topic FOR UPDATE);
+    version bigint := (SELECT changed FROM "public".outbox_recordings WHERE topic = p_topic);
+    since bigint := coalesce((known ->> 'since')::bigint, version, 0);
     present jsonb := "public"._outbox_shape(p_topic);
     table_name text := (present ->> 'table')::oid::regclass;
     reasons text[];
@@ -159,23 +259,30 @@ BEGIN
         RETURN present IS NULL;
     END IF;
     IF known IS NULL THEN
-        INSERT INTO "public".outbox_recordings (topic, name, shape) VALUES (p_topic, table_name, present)
+        INSERT INTO "public".outbox_recordings (topic, name, shape)
+        VALUES (p_topic, table_name, present || jsonb_build_object('since', since))
         ON CONFLICT DO NOTHING;
         RETURN true;
     END IF;
     SELECT coalesce(jsonb_agg(part ORDER BY member), '[]'),
-           array_agg(format('its partition %I may have been attached with rows', part ->> 'name'))
-               FILTER (WHERE is_new AND member = ANY (p_unrecorded))
+           array_agg(CASE WHEN member = ANY (p_unrecorded) THEN
+               format('its partition %I may have been attached with rows', part ->> 'name') END)
+               FILTER (WHERE is_new AND (member = ANY (p_unrecorded) OR version > since))
     INTO parts, reasons
     FROM "public"._outbox_pairs(known, present), CAST(part ->> 'relation' AS oid) AS member
     WHERE part IS NOT NULL AND (NOT is_new OR member = ANY (p_recorded || p_unrecorded));
     reasons := reasons || ARRAY(SELECT "public"._outbox_differences(known, present));
     reason := (array_remove(reasons, NULL))[1];
-    present := jsonb_set(present, '{parts}', parts);
+    IF cardinality(reasons) > 0 THEN
+        version := "public"._outbox_next_version();
+    END IF;
+    IF reason IS NOT NULL THEN
+        since := version;
+    END IF;
+    present := present || jsonb_build_object('parts', parts, 'since', since);
     UPDATE "public".outbox_recordings
-    SET name = table_name, shape = present,
-        stale = coalesce(reason, stale), is_repairing = is_repairing AND reason IS NULL,
-        changed = CASE WHEN cardinality(reasons) > 0 THEN "public"._outbox_next_version() ELSE changed END
+    SET name = table_name, shape = present, changed = version,
+        stale = coalesce(reason, stale), is_repairing = is_repairing AND reason IS NULL
     WHERE topic = p_topic AND (name, shape) <> (table_name, present);
     RETURN true;
 END
@@ -186,6 +293,7 @@ $$;
 --
 -- gap              a write was not recorded reliably, and the fault may be undone before anyone sees it
 -- truncated OID    the partition's rows were recorded as deleted, so it can be dropped
+-- unmaintained     a relay, which sets this flag, has failed to maintain the table
 CREATE FUNCTION _outbox_flag(p_definition jsonb, p_flags text[]) RETURNS void LANGUAGE plpgsql AS $$
 BEGIN
     IF "public"._outbox_can_note() THEN
@@ -209,6 +317,7 @@ DECLARE
     has_same_columns boolean;
     has_new_field boolean;
     reason text;
+    since bigint;
 BEGIN
     IF NOT "public"._outbox_can_note() THEN
         RAISE WARNING 'role % cannot write to outbox_recordings, so stale copies of table % can go unreported',
@@ -236,9 +345,14 @@ BEGIN
     -- A new partition is still left out; see _outbox_note_shape.
     SELECT jsonb_set(present, '{parts}', coalesce(jsonb_agg(part), '[]')) INTO present
     FROM "public"._outbox_pairs(known.shape, present) WHERE part IS NOT NULL AND NOT is_new;
+    since := coalesce((known.shape ->> 'since')::bigint, known.changed, 0);
+    IF reason IS NOT NULL THEN
+        since := "public"._outbox_next_version();
+    END IF;
+    present := present || jsonb_build_object('since', since);
     INSERT INTO "public".outbox_recordings (topic, name, shape, stale, repaired, changed, listed, is_filled) VALUES (
         p_topic, p_table, present, coalesce(reason, known.stale), coalesce(known.repaired, 0),
-        CASE WHEN reason IS NULL THEN coalesce(known.changed, 0) ELSE "public"._outbox_next_version() END,
+        CASE WHEN reason IS NULL THEN coalesce(known.changed, 0) ELSE since END,
         CASE WHEN has_new_field THEN "public"._outbox_next_version() ELSE coalesce(known.listed, 0) END,
         NOT has_rows
             OR (known.is_filled AND NOT has_new_field AND known.shape -> 'type' = present -> 'type') IS TRUE);
@@ -294,6 +408,7 @@ DECLARE
     body text;
 BEGIN
     IF NOT has_table_privilege(caller, '"public".outbox_recordings', 'UPDATE')
+        AND NOT has_table_privilege(caller, '"public".outbox_batch', 'INSERT')  -- as every relay has
         AND NOT pg_has_role(caller, recording.owner, 'USAGE')
     THEN
         RAISE insufficient_privilege USING MESSAGE = format('role %I cannot write to outbox_recordings', caller);
@@ -361,7 +476,7 @@ $$;
 
 -- Default privileges may withhold EXECUTE. The public functions and the tables decide what a role can do.
 GRANT EXECUTE ON FUNCTION
-    _outbox_can_note, _outbox_shape, _outbox_has_pages, _outbox_is_same_catalog, _outbox_pairs, _outbox_differences,
-    _outbox_note_shape, _outbox_flag, _outbox_note_call, _outbox_fault, _outbox_renew_recorder, _outbox_maintain,
-    _outbox_renew_visible
+    _outbox_can_note, _outbox_state, _outbox_labels, _outbox_shape, _outbox_has_pages, _outbox_is_same_catalog,
+    _outbox_began_empty, _outbox_was_switched, _outbox_pairs, _outbox_differences, _outbox_note_shape, _outbox_flag,
+    _outbox_note_call, _outbox_fault, _outbox_renew_recorder, _outbox_maintain, _outbox_renew_visible
 TO PUBLIC;

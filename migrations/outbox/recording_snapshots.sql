@@ -19,14 +19,29 @@ CREATE UNLOGGED TABLE outbox_snapshots (
 -- The pages are short-lived, so compressing them is not worth the time.
 ALTER TABLE outbox_snapshots ALTER data SET STORAGE EXTERNAL;
 
--- Returns whether a role can read all of a table's rows by itself.
-CREATE FUNCTION _outbox_reads_all_rows(p_role oid, p_table regclass)
+-- Returns whether a role's privileges on a table's columns apply to all of its rows.
+CREATE FUNCTION _outbox_reaches_all_rows(p_role oid, p_table regclass)
 RETURNS boolean LANGUAGE sql STABLE AS $$
-    SELECT has_table_privilege(p_role, p_table, 'SELECT') AND has_schema_privilege(p_role, relnamespace, 'USAGE') AND (
+    SELECT has_schema_privilege(p_role, relnamespace, 'USAGE') AND (
         NOT relrowsecurity
         OR NOT relforcerowsecurity AND pg_has_role(p_role, relowner, 'USAGE')
         OR EXISTS (SELECT FROM pg_catalog.pg_roles WHERE oid = p_role AND (rolsuper OR rolbypassrls)))
     FROM pg_catalog.pg_class WHERE oid = p_table
+$$;
+
+-- Returns whether a role can read all of a table's rows by itself.
+CREATE FUNCTION _outbox_reads_all_rows(p_role oid, p_table regclass)
+RETURNS boolean LANGUAGE sql STABLE AS $$
+    SELECT has_table_privilege(p_role, p_table, 'SELECT') AND "public"._outbox_reaches_all_rows(p_role, p_table)
+$$;
+
+-- Returns whether a role can read by itself all that a snapshot has: the key and the listed columns of every row.
+CREATE FUNCTION _outbox_reads_listed(p_role oid, p_table regclass)
+RETURNS boolean LANGUAGE sql STABLE AS $$
+    SELECT "public"._outbox_reaches_all_rows(p_role, p_table)
+        AND bool_and(has_column_privilege(p_role, p_table, attnum, 'SELECT')) IS TRUE
+    FROM "public"._outbox_definitions(), "public"._outbox_columns(relation, definition)
+    WHERE relation = p_table
 $$;
 
 -- Returns whether a role may call a table's reader. A privilege on a whole table is never enough, because default
@@ -69,7 +84,7 @@ RETURNS text LANGUAGE sql STABLE AS $$
         SELECT string_agg(CASE grantee WHEN 0 THEN 'PUBLIC' ELSE grantee::regrole::text END, ', ' ORDER BY grantee)
         FROM "public"._outbox_implicit_grantees('"public".outbox_snapshots') AS grantee
         WHERE has_table_privilege(grantee, '"public".outbox_snapshots', 'SELECT')
-            AND NOT "public"._outbox_reads_all_rows(grantee, p_table)
+            AND NOT "public"._outbox_reads_listed(grantee, p_table)
             AND NOT "public"._outbox_may_take_snapshot(grantee, p_table)
     ) exposed (roles)
 $$;
@@ -108,6 +123,6 @@ $$;
 
 -- Default privileges may withhold EXECUTE. The public functions and the tables decide what a role can do.
 GRANT EXECUTE ON FUNCTION
-    _outbox_reads_all_rows, _outbox_may_take_snapshot, _outbox_implicit_grantees, _outbox_snapshot_refusal,
-    _outbox_rows_query
+    _outbox_reaches_all_rows, _outbox_reads_all_rows, _outbox_reads_listed, _outbox_may_take_snapshot,
+    _outbox_implicit_grantees, _outbox_snapshot_refusal, _outbox_rows_query
 TO PUBLIC;

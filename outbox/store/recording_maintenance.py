@@ -31,28 +31,33 @@ _RECENT_EVENTS: Final = 100_000
 _SURVEY: Final = """
     SELECT topic,
            hashtextextended(concat(
-               shape, slow, relation, parts, {schema}._outbox_can_note(),
+               (state -> 'shape') - 'unmaintained', state -> 'slow', relation, parts, {schema}._outbox_can_note(),
                (SELECT xmin FROM pg_catalog.pg_proc WHERE oid = recorder),
-               ARRAY(SELECT xmin FROM pg_catalog.pg_attribute WHERE attrelid = relation ORDER BY attnum),
+               ARRAY(SELECT concat(xmin, {schema}._outbox_labels(atttypid)) FROM pg_catalog.pg_attribute
+                     WHERE attrelid = relation ORDER BY attnum),
                ARRAY(SELECT oid FROM pg_catalog.pg_constraint WHERE conrelid = relation AND contype = 'p')), 0),
-           slow IS NOT NULL, CASE WHEN stale IS NOT NULL THEN changed END
+           state ->> 'slow' IS NOT NULL OR NOT {schema}._outbox_can_note(),
+           CASE WHEN state ->> 'stale' IS NOT NULL AND {schema}._outbox_can_note()
+               THEN (state ->> 'changed')::bigint END
     FROM (SELECT * FROM {schema}._outbox_definitions()
           WHERE {schema}._outbox_has_pages(relation) IS NOT NULL OFFSET 0) d
     CROSS JOIN concat(definition ->> 'topic') AS topic
+    CROSS JOIN {schema}._outbox_state(topic) AS state
     CROSS JOIN LATERAL (
-        SELECT array_agg(concat_ws(' ', member, (SELECT xmin FROM pg_catalog.pg_class WHERE oid = member), has_pages)
-                         ORDER BY member) AS parts,
+        SELECT array_agg(concat_ws(
+                   ' ', member, (SELECT xmin FROM pg_catalog.pg_class WHERE oid = member), has_pages,
+                   ARRAY(SELECT xmin FROM pg_catalog.pg_trigger WHERE tgrelid = member ORDER BY tgname)
+               ) ORDER BY member) AS parts,
                bool_or(has_pages IS NULL) AS is_locked
         FROM {schema}._outbox_members(relation) AS member, {schema}._outbox_has_pages(member) AS has_pages
     ) members
-    LEFT JOIN {schema}.outbox_recordings USING (topic)
     WHERE NOT is_locked
 """
 
 _NEW_PARTITIONS: Final = """
     SELECT (part ->> 'relation')::oid
-    FROM {schema}.outbox_recordings, {schema}._outbox_pairs(shape, {schema}._outbox_shape(topic))
-    WHERE topic = {topic} AND is_new
+    FROM {schema}._outbox_pairs({schema}._outbox_state({topic}) -> 'shape', {schema}._outbox_shape({topic}))
+    WHERE is_new AND {schema}._outbox_can_note()
 """
 
 #: Hashes stand for the keys, which could otherwise reach the server's log with the next statement.
@@ -63,14 +68,15 @@ _IS_REWRITTEN: Final = """
         SELECT FROM pg_catalog.pg_class WHERE oid = {partition}::oid AND relfilenode <> pg_relation_filenode(oid))
 """
 
-#: An event from before the last change does not count, because that change may have detached the same rows.
+#: `_outbox_note_shape` explains ``since``.
 _IS_RECORDED: Final = """
     WITH sample AS MATERIALIZED (
         SELECT unnest({hashes}::bigint[])
     ), latest AS (
         SELECT DISTINCT ON (key) hashtextextended(key, 0) AS hash, type FROM {schema}.outbox
         WHERE topic = {topic} AND hashtextextended(key, 0) IN (TABLE sample)
-            AND version > (SELECT changed FROM {schema}.outbox_recordings WHERE topic = {topic})
+            AND version > (SELECT coalesce((shape ->> 'since')::bigint, changed) FROM {schema}.outbox_recordings
+                           WHERE topic = {topic})
             AND position > coalesce((SELECT max(position) FROM {schema}.outbox) - {events}::bigint, 0)
         ORDER BY key, version DESC
     )
@@ -84,6 +90,10 @@ _CLEAR_REPORT: Final = """
         WHERE topic = {topic} AND changed = {changed} AND stale IS NOT NULL FOR UPDATE SKIP LOCKED)
 """
 
+_NOTE_FAILURE: Final = """
+    SELECT {schema}._outbox_flag(jsonb_build_object('topic', {topic}::text), ARRAY['unmaintained'])
+"""
+
 
 class _Rewritten(Exception):
     """A migration has rewritten the partition during its check."""
@@ -95,7 +105,7 @@ class Condition:
 
     Attributes:
         digest: Changes with anything that maintenance depends on, except the recording role's privileges.
-        is_slow: The last renewal has failed.
+        is_slow: The last renewal has failed, or the role cannot note whether it has.
         reported_change: `RecordedTable.changed`, while the table is reported as stale.
     """
 
@@ -140,6 +150,10 @@ class RecordingMaintenance:
     def clear_report(self, connection: Connection, topic: str, changed: int) -> None:
         """End the report of a change that every reader has repaired. A later reader with handlers needs the rows."""
         self._execute(connection, _CLEAR_REPORT, topic=topic, changed=changed)
+
+    def note_failure(self, connection: Connection, topic: str) -> None:
+        """Tell the status that nothing will repair the table's changes. The next maintenance that succeeds ends it."""
+        self._execute(connection, _NOTE_FAILURE, topic=topic)
 
     def _maintain(self, connection: Connection, topic: str, recorded: list[int], unrecorded: list[int]) -> bool:
         statement = "SELECT {schema}._outbox_maintain({topic}, {recorded}::oid[], {unrecorded}::oid[])"

@@ -73,6 +73,31 @@ def test_snapshot_is_refused_while_default_privileges_would_expose_its_pages(db,
     assert (rows_from_reader(db, db.info.user), doctor_warnings(db)) == (50, [])
 
 
+@pytest.mark.parametrize(
+    ("columns", "change", "rows"),
+    [
+        ("id, diagnosis", "", 50),
+        ("id, diagnosis", "ALTER TABLE patients RENAME diagnosis TO finding", 50),
+        ("id", "ALTER TABLE patients DROP diagnosis", 50),
+        ("id", "", None),
+        ("diagnosis", "", None),
+        ("id, diagnosis", "ALTER TABLE patients ENABLE ROW LEVEL SECURITY", None),
+        ("id, diagnosis", RECORD_PATIENTS.replace("'diagnosis'", "'diagnosis', 'secret'"), None),
+    ],
+)
+def test_snapshot_is_taken_beside_a_role_that_can_read_all_its_columns(db, roles, columns, change, rows):
+    _, analyst = roles
+    db.execute(f"""
+        {PATIENTS}; {RECORD_PATIENTS};
+        ALTER TABLE patients DISABLE ROW LEVEL SECURITY, ADD secret text;
+        ALTER DEFAULT PRIVILEGES GRANT SELECT ON TABLES TO {analyst};
+        GRANT SELECT ON outbox_snapshots TO {analyst};
+        GRANT SELECT ({columns}) ON patients TO {analyst};
+        {change}
+    """)
+    assert rows_from_reader(db, db.info.user) == rows
+
+
 def test_remedy_for_a_refused_relay_works(db, roles):
     _, relay = roles
     db.execute(f"{PATIENTS}; {RECORD_PATIENTS}")
