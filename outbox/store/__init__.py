@@ -23,6 +23,7 @@ from __future__ import annotations
 from outbox.postgres.partitions import Partitions
 from outbox.postgres.schema import is_readable
 from outbox.store import moves
+from outbox.store.applications import relay_application
 from outbox.store.batches import BatchQueries, StreamHead, StreamPart
 from outbox.store.delayed import DelayedCopy, DelayedQueries
 from outbox.store.epochs import EpochQueries
@@ -112,8 +113,5 @@ class Store:
 
     @property
     def application(self) -> str:
-        """The ``application_name`` of this schema's relays, within PostgreSQL's limit of 63 ASCII characters."""
-        name = "outbox relay"
-        if self.schema != "public":
-            name += f" {self.schema}"
-        return name.encode("ascii", "replace").decode()[:63]
+        """The ``application_name`` of this schema's relays."""
+        return relay_application(self.schema)
