@@ -41,6 +41,8 @@ class Describer:
         self._maintainer = Maintainer(context)
         self._timer = context.pace.timer()
         self._repetition = Timer()
+        self._retry = Timer()  # delays a read after the server has refused one
+        self._has_tables = False
         self._described: dict[str, Recording] = {}
         self._refused: set[str] = set()  # tried at each read, so that `outbox new-epoch` takes effect soon
         self._failure_log = Throttle(_REMIND_SECONDS)
@@ -54,6 +56,7 @@ class Describer:
         """Store every description again. Call it when Redis may have lost them."""
         self._timer.trigger()
         self._repetition.trigger()
+        self._retry.trigger()
 
     def close(self) -> None:
         self._maintainer.close()
@@ -63,20 +66,33 @@ class Describer:
         if not self._timer.is_due():
             return
         self._timer.reset(_READ_SECONDS, _RESTING_READ_SECONDS)
+        if self._retry.is_due():
+            self._read()
+        if self._has_tables:  # a role that may not take snapshots can still renew the trigger functions
+            self._maintain()
+
+    def _read(self) -> None:
         capabilities = self._context.capabilities
         try:
             connection = self._context.connect()
             recordings, has_snapshots = self._snapshots.describe(
                 connection, self._epochs.current, self._epochs.identity
             )
+            self._has_tables = bool(recordings)
             if capabilities.snapshots and capabilities.outboxes:
                 self._describe(capabilities.outboxes, recordings, has_snapshots)
-            if recordings:
-                self._maintainer.poll()
+        except psycopg.ProgrammingError as error:
+            self._retry.reset(_REPEAT_SECONDS)
+            self._has_tables = self._snapshots.has_recordings(self._context.connect())
+            if self._has_tables:
+                self._log_failure(error)
+
+    def _maintain(self) -> None:
+        try:
+            self._maintainer.poll()
         except psycopg.ProgrammingError as error:
             self._timer.reset(_REPEAT_SECONDS)
-            if self._snapshots.has_recordings(self._context.connect()):
-                self._log_failure(error)
+            self._log_failure(error)
 
     def _describe(self, registry: OutboxRegistry, recordings: dict[str, Recording], has_snapshots: bool) -> None:
         self._streams.recorded_topics = set(recordings)

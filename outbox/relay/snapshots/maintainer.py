@@ -6,7 +6,7 @@ wait for a lock or scan the outbox. A relay that starts maintains every table on
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from functools import partial
 from typing import Final
 
@@ -46,12 +46,25 @@ class Maintainer:
     def poll(self) -> None:
         """Begin the maintenance that is due, and end the reports of changes that kept copies have repaired."""
         conditions = self._statements.survey(self._context.connect())
-        if not self._background.is_running and (due := self._due(conditions)):
-            self._background.start(partial(self._maintain_all, due))
+        if not self._background.is_running:
+            self._note_failures(self._failed & conditions.keys())
+            if due := self._due(conditions):
+                self._background.start(partial(self._maintain_all, due))
         self._clear_reports(conditions)
 
     def close(self) -> None:
         self._background.close()
+
+    def _note_failures(self, topics: Iterable[str]) -> None:
+        """Use the loop's connection, because the other thread may have been unable to open one."""
+        connection = self._context.connect()
+        for topic in topics:
+            try:
+                self._statements.note_failure(connection, topic)
+            except psycopg.Error as error:
+                if connection.closed:
+                    raise
+                self._log_failure(error)
 
     def _due(self, conditions: Mapping[str, Condition]) -> dict[str, int]:
         is_retrying = self._retry.is_due()
@@ -71,6 +84,7 @@ class Maintainer:
                     if not self._background.is_closed:
                         self._maintain(connection, topic, digest)
         except psycopg.Error as error:  # the next poll tries again
+            self._failed.update(topic for topic in digests if digests[topic] != self._maintained.get(topic))
             self._log_failure(error)
 
     def _maintain(self, connection: Connection, topic: str, digest: int) -> None:
