@@ -54,7 +54,7 @@ def _check_snapshot_rights(connection: Connection, schema: str, tables: Sequence
     if missing := missing_privileges(connection, schema, SNAPSHOTS):
         yield warning(
             "snapshot-rights",
-            f"this role lacks {', '.join(missing)}: as a relay, it cannot fill kept copies or notice migrations",
+            f"this role lacks {', '.join(missing)}: as a relay, it cannot fill or resync kept copies",
             f"Grant it these privileges in schema {schema}, and INSERT (data) on outbox_snapshots, "
             "which lets it read the listed columns of all recorded tables.",
         )

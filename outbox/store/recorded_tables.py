@@ -12,6 +12,8 @@ from typing import Any, Final, LiteralString
 
 from psycopg import sql
 
+from outbox.store.applications import relay_application
+
 #: Planning the other queries takes far longer than these index scans, and most databases record no table.
 _KINDS: Final = """
     SELECT EXISTS (SELECT FROM pg_catalog.pg_proc WHERE pronamespace = n.oid AND proname ~ '^_outbox_recording_'),
@@ -56,11 +58,17 @@ _DEFINED: Final = """
     FROM recordings
 """
 
+#: A version is the time in microseconds. Any role can see a session's role and application.
 _REMEMBERED: Final = """
-    SELECT topic, name, is_filled, slow, stale, changed, (
-        SELECT min(reason) FROM {schema}._outbox_shape(topic) AS present,
-            {schema}._outbox_differences(shape, present) AS reason
-        WHERE present IS NOT NULL)
+    SELECT topic, name, is_filled, slow, stale, changed,
+        CASE WHEN stale IS NOT NULL THEN date_part('epoch', clock_timestamp()) - changed / 1e6 END,
+        (SELECT min(reason) FROM {schema}._outbox_shape(topic) AS present,
+             {schema}._outbox_differences(shape, present) AS reason
+         WHERE present IS NOT NULL),
+        NOT shape ? 'unmaintained' AND EXISTS (
+            SELECT FROM pg_catalog.pg_stat_activity
+            WHERE application_name = {relay} AND datname = current_database()
+                AND has_table_privilege(usesysid, outbox_recordings.tableoid, 'UPDATE'))
     FROM {schema}.outbox_recordings
 """
 
@@ -109,9 +117,11 @@ class RecordedTable:
         dropped: A listed column that was dropped, if that is the fault.
         stale: Why its events may no longer describe its rows, or None.
         changed: The `Recording.changed` that covers `stale`. None until a relay or a migration has noted that reason.
+        changed_seconds: The time since that reason was noted.
+        awaits_relay: The reason is not noted yet, but a relay is connected that may note it and has not failed to.
         slow: Why its trigger function could not be renewed, or None.
         is_filled: False while some rows were never recorded with all of today's fields.
-        is_state_hidden: The role cannot read ``outbox_recordings``, so the four attributes above are unknown.
+        is_state_hidden: The role cannot read ``outbox_recordings``, so the attributes from `stale` on are unknown.
         new_partitions: The partitions that have no TRUNCATE trigger, because they were created after the call.
         cast_columns: The columns whose values a cast to json may change, because 0.7.0 or earlier recorded them.
         is_renewable: False if the migration ``outbox_0021`` could not convert it.
@@ -128,6 +138,8 @@ class RecordedTable:
     dropped: str | None = None
     stale: str | None = None
     changed: int | None = None
+    changed_seconds: float | None = None
+    awaits_relay: bool = False
     slow: str | None = None
     is_filled: bool = True
     is_state_hidden: bool = False
@@ -203,7 +215,9 @@ def maintain_visible(connection: Any, schema: str) -> None:
 
 
 def _rows(connection: Any, schema: str, query: LiteralString, topic: str | None = None) -> list[Any]:
-    statement = sql.SQL(query).format(schema=sql.Identifier(schema), schema_name=schema, topic=topic)
+    statement = sql.SQL(query).format(
+        schema=sql.Identifier(schema), schema_name=schema, topic=topic, relay=relay_application(schema)
+    )
     with connection.cursor() as cursor:
         cursor.execute(statement.as_string(None))
         return list(cursor.fetchall())
@@ -251,9 +265,9 @@ def _remembered(rows: list[Any], tables: list[RecordedTable]) -> Iterator[Record
     topics = {row[0] for row in rows}
     yield from (table for table in tables if table.topic not in topics)
     by_topic = {table.topic: table for table in tables}
-    for topic, name, is_filled, slow, stale, changed, unnoted in rows:
+    for topic, name, is_filled, slow, stale, changed, changed_seconds, unnoted, has_relay in rows:
         table = replace(by_topic.get(topic) or RecordedTable(name, topic), is_filled=is_filled, slow=slow)
         if unnoted:
-            yield replace(table, stale=unnoted)
+            yield replace(table, stale=unnoted, awaits_relay=has_relay)
         else:
-            yield replace(table, stale=stale, changed=changed)
+            yield replace(table, stale=stale, changed=changed, changed_seconds=changed_seconds)

@@ -18,10 +18,12 @@ class Readers:
     Attributes:
         copies: By consumer, the summaries of its kept copy, one for each outbox.
         others: The consumers that report no kept copy. They learn of rows only from events.
+        stopped: The consumers in `copies` that have no running worker.
     """
 
     copies: dict[str, list[CopySummary]] = field(default_factory=dict)
     others: list[str] = field(default_factory=list)
+    stopped: list[str] = field(default_factory=list)
 
     def comparisons(self, consumer: str) -> list[Comparison]:
         return [copy.last for copy in self.copies[consumer] if copy.last]
@@ -49,7 +51,10 @@ def readers_by_topic(groups: Iterable[tuple[str, str]], consumers: Iterable[Cons
     """Combine the consumer groups, as pairs of a stream and a name, with the consumers' reports."""
     pairs = {(topic_of(stream), name) for stream, name in groups}
     copies: dict[tuple[str, str], list[CopySummary]] = defaultdict(list)
+    running = set()
     for consumer in consumers:
+        if consumer.is_running:
+            running.add(consumer.name)
         pairs.update((topic, consumer.name) for topic in consumer.topics)
         for copy in consumer.copies:
             copies[copy.topic, consumer.name].append(copy)
@@ -57,6 +62,8 @@ def readers_by_topic(groups: Iterable[tuple[str, str]], consumers: Iterable[Cons
     for topic, name in sorted({*pairs, *copies}):
         if (topic, name) in copies:
             readers[topic].copies[name] = copies[topic, name]
+            if name not in running:
+                readers[topic].stopped.append(name)
         else:
             readers[topic].others.append(name)
     return dict(readers)

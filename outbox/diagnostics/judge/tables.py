@@ -12,6 +12,8 @@ from outbox.transport.readers import Readers
 
 _REMOVE_CONSUMERS: Final = 'remove any consumers of the topic (see "Add and remove consumers" in the manual)'
 _DERIVED_TABLES: Final = 'tables that handlers derive keep missed deletions (see "Rebuild a read model" in the manual)'
+#: A resync begins within a minute of a noted change. The rest is for the worker's report, and for a deployment.
+_RESYNC_START_SECONDS: Final = 120.0
 
 
 def table_problems(
@@ -62,9 +64,10 @@ def _wrong_copies(table: RecordedTable, is_read: bool, readers: Readers) -> Find
     if not table.is_recorded:
         return None
     if table.stale:
-        return _stale(table, readers)
+        return _stale(table, is_read, readers)
     if table.is_filled or not is_read or (readers.copies and not readers.others):
         return None
+    # Handlers may want only the later changes, as those of a mailer do, so no data is known to be wrong.
     return warning(
         "table-unrecorded",
         f"the existing rows of table {table.name} were not recorded as they are now, so they have not reached "
@@ -73,34 +76,44 @@ def _wrong_copies(table: RecordedTable, is_read: bool, readers: Readers) -> Find
     )
 
 
-def _stale(table: RecordedTable, readers: Readers) -> Finding | None:
-    """Report a change of rows that has no events. It is an error until every reader has begun to resync."""
+def _stale(table: RecordedTable, is_read: bool, readers: Readers) -> Finding | None:
+    """Report a change of rows that has no events. It is an error if a consumer is not being repaired."""
     because = f"because {table.stale}"
     if readers.others:
         what = f"{_consumers(readers.others)} can have wrong data from table {table.name}, {because}"
         return error("table-unrecorded", what, f"Run `{_record_rows(table)}`; {_DERIVED_TABLES}.")
     what = f"copies of table {table.name} can be wrong, {because}"
     if not readers.copies:
-        return error("table-unrecorded", what, f"{_repair(table)}.")
+        report = error if is_read else warning
+        return report("table-unrecorded", what, f"{_repair(table)}.")
     awaiting = readers.awaiting(table.changed)
-    if idle := [name for name in awaiting if not readers.is_resyncing(name)]:
+    if stuck := [name for name in awaiting if not _is_being_repaired(table, readers, name)]:
         return error(
             "table-unrecorded",
             what,
-            f"Wait for the automatic resync of {_consumers(idle)}, which begins within a minute. If it does not, check "
-            "that the relay and the workers are running and are newer than 0.7.0, and run `outbox doctor` as the "
-            f"relay's role. With 0.7.0, run `{_record_rows(table)}`.",
+            f"The automatic resync of {_consumers(stuck)} is not running. Check that the relay and the workers are "
+            "running and are newer than 0.7.0, read the relay's log, and run `outbox doctor` as the relay's role. "
+            f"With 0.7.0, run `{_record_rows(table)}`.",
         )
     if awaiting:
-        return warning("table-unrecorded", what, f"Wait for the resync of {_consumers(awaiting)} to finish.")
+        return warning("table-unrecorded", what, f"Wait for the automatic resync of {_consumers(awaiting)} to finish.")
     if readers.unswept:
-        return warning(
+        return error(
             "table-unrecorded",
             f"{_consumers(readers.unswept)} can have extra rows of table {table.name}, {because}",
             "A resync cannot find them, because several outboxes publish the topic. Delete any such rows yourself, and "
             f"then run `{_record_rows(table)}`.",
         )
     return None
+
+
+def _is_being_repaired(table: RecordedTable, readers: Readers, consumer: str) -> bool:
+    """Return whether a consumer's copy is resyncing, or is about to. A stalled resync is the copy's own error."""
+    if consumer in readers.stopped:
+        return False
+    if table.changed_seconds is None:
+        return table.awaits_relay
+    return readers.is_resyncing(consumer) or table.changed_seconds <= _RESYNC_START_SECONDS
 
 
 def _impairment(table: RecordedTable) -> Finding | None:

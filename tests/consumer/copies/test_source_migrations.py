@@ -1,10 +1,14 @@
 """After a migration of its source, a kept copy resyncs by itself, and the producer's report follows it."""
 
+import secrets
+
 import pytest
+from psycopg.conninfo import make_conninfo
 
 from consumer import Consumer, Order
 from outbox.diagnostics.judge.tables import table_problems
 from outbox.doctor.table_checks import check_recorded_tables
+from outbox.postgres import roles
 from outbox.store import Store
 from outbox.store.recorded_tables import recorded_tables
 from outbox.store.recording_maintenance import RecordingMaintenance
@@ -34,6 +38,21 @@ def problems(services):
     return list(table_problems(tables, {"products"}, readers_by_topic(groups, reports)))
 
 
+def levels(services):
+    return [problem.level for problem in problems(services)]
+
+
+def relay_without(services, tables):
+    """Start a relay whose role has no privilege on these tables."""
+    prefix = f"r{secrets.token_hex(4)}"
+    services.catalog.execute(roles.script("outbox", roles.ROLES, prefix=prefix))
+    services.catalog.execute(f"""
+        CREATE ROLE {prefix} LOGIN PASSWORD '{prefix}' IN ROLE {prefix}_relay;
+        REVOKE ALL ON {tables} FROM {prefix}_relay
+    """)
+    return services.relay(database_url=make_conninfo(services.catalog.url, user=prefix, password=prefix))
+
+
 def is_reported(services):
     return services.catalog.value("SELECT stale IS NOT NULL FROM outbox_recordings")
 
@@ -54,7 +73,7 @@ def test_conversion_is_repaired_without_an_event_and_the_report_ends(services):
     services.start()
     services.run_for(10)
     services.catalog.execute(CONVERT)
-    assert [problem.level for problem in problems(services)] == ["error"]
+    assert levels(services) == ["warning"]
     assert until_resynced(services).differences == Differences(different=3)
     assert not services.differing()
     assert services.catalog.value("SELECT count(*) FROM outbox") == 0
@@ -66,6 +85,61 @@ def test_conversion_is_repaired_without_an_event_and_the_report_ends(services):
     finished = services.summary().last
     services.run_for(120, step_seconds=10)
     assert services.summary().last == finished
+
+
+@pytest.mark.parametrize(
+    "change",
+    [
+        "ALTER TYPE state RENAME VALUE 'open' TO 'active'",
+        "ALTER TABLE products DISABLE TRIGGER ALL; UPDATE products SET name = 'closed'; "
+        "ALTER TABLE products ENABLE TRIGGER ALL",
+    ],
+    ids=["renamed enum value", "disabled triggers"],
+)
+def test_change_without_a_new_type_is_repaired_and_never_fails_the_check(services, change):
+    services.catalog.execute("""
+        CREATE TYPE state AS ENUM ('open', 'closed');
+        CREATE TABLE products (id int PRIMARY KEY, cents int, name state);
+        INSERT INTO products VALUES (1, 1, 'open')
+    """)
+    services.store.execute("CREATE TABLE prices (id int PRIMARY KEY, cents int, name text)")
+    services.catalog.record(columns=["cents", "name"])
+    services.start()
+    services.run_for(10)
+    services.catalog.execute(change)
+    seen = set()
+
+    def is_repaired():
+        seen.update(found := levels(services))
+        return not found
+
+    until(services, is_repaired)
+    assert seen == {"warning"}
+    assert services.store.value("SELECT name FROM prices") == services.catalog.value("SELECT name FROM products")
+
+
+def test_change_fails_the_check_while_no_relay_can_note_it(services):
+    services.create()
+    services.start()
+    services.run_for(10)
+    services.stop(services.loops[0])
+    relay = relay_without(services, "outbox_recordings")
+    services.loops.insert(0, services.loops.pop(services.loops.index(relay)))
+    services.catalog.execute(CONVERT)
+    services.run_for(10)
+    until(services, lambda: levels(services) == ["error"])
+
+
+@pytest.mark.parametrize("tables", ["outbox_snapshots", "outbox_snapshots, outbox_recordings"])
+def test_relay_that_may_not_take_snapshots_renews_the_trigger_function(services, tables):
+    services.create()
+    relay = relay_without(services, tables)
+    services.run_for(10)
+    relay._describer._maintainer._background._thread.join()
+    services.catalog.execute("ALTER TABLE products RENAME cents TO price")
+    services.run_for(20, step_seconds=5)
+    relay._describer._maintainer._background._thread.join()
+    assert "price" in services.catalog.value("SELECT prosrc FROM pg_proc JOIN _outbox_definitions() ON oid = recorder")
 
 
 def test_rows_of_a_dropped_partition_are_reported_and_kept(services):
@@ -121,7 +195,8 @@ def test_change_survives_a_restart_of_the_relay_and_a_loss_of_redis_while_the_wo
     services.catalog.execute(CONVERT)
     until(services, lambda: is_reported(services))
     services.run_for(30, step_seconds=5)
-    assert [problem.level for problem in problems(services)] == ["error"]
+    services.catalog.execute("UPDATE outbox_recordings SET changed = changed - 180e6")  # three minutes earlier
+    assert levels(services) == ["error"]
 
     services.stop(services.loops[0])
     services.redis.delete(*services.redis.scan_iter(f"{services.prefix}*"))
@@ -180,6 +255,7 @@ def test_maintenance_that_fails_is_logged_and_repeated_while_events_flow(service
     services.start()
     services.catalog.execute(f"{CONVERT}; ALTER TABLE outbox_recordings ADD CONSTRAINT broken CHECK (changed = 0)")
     until(services, lambda: "cannot check the recorded tables" in caplog.text)
+    until(services, lambda: levels(services) == ["error"])
     services.catalog.execute("UPDATE products SET cents = 0 WHERE id = 1")
     services.until(lambda: services.store.value("SELECT cents = 0 FROM prices WHERE id = 1"))
     services.catalog.execute("ALTER TABLE outbox_recordings DROP CONSTRAINT broken")

@@ -82,9 +82,18 @@ def unfilled(*consumers):
     return recorded_table(TOPIC, consumers, is_filled=False)
 
 
-def converted(*consumers, changed=7):
-    """Return a producer whose table on `TOPIC` was converted."""
-    return recorded_table(TOPIC, consumers, stale="its column cents was converted", changed=changed)
+def converted(*consumers, seconds=600.0):
+    """Return a producer whose table on `TOPIC` was converted, as a relay noted that long ago."""
+    return recorded_table(TOPIC, consumers, stale="its column cents was converted", changed=7, changed_seconds=seconds)
+
+
+def just_converted(*consumers, awaits_relay):
+    """Return a producer whose table on `TOPIC` has a conversion that no relay has noted."""
+    return recorded_table(TOPIC, consumers, stale="its column cents was converted", awaits_relay=awaits_relay)
+
+
+def stopped(site):
+    return replace(site, redis=replace(site.redis, checkpoint_workers={NAME: 0}))
 
 
 def compared(changed, progress=None, **fields):
@@ -216,10 +225,16 @@ CASES = {
         "conversion, for handlers": (converted(), "error"),
         "conversion, for a resynced copy": (converted(compared(7)), None),
         "conversion, for both": (converted(compared(7), report("search")), "error"),
-        "conversion that no relay has noted": (converted(compared(6), changed=None), "error"),
-        "conversion before the resync": (converted(compared(6)), "error"),
+        "conversion, for no consumer": (recorded_table(stale="it was converted", changed=7), "warning"),
+        "conversion that a relay is about to note": (just_converted(compared(6), awaits_relay=True), "warning"),
+        "conversion that no relay can note": (just_converted(compared(6), awaits_relay=False), "error"),
+        "the same, in an earlier resync": (just_converted(compared(6, Progress("fill")), awaits_relay=False), "error"),
+        "conversion before the resync": (converted(compared(6), seconds=120), "warning"),
+        "conversion whose resync does not begin": (converted(compared(6), seconds=121), "error"),
+        "conversion, for a stopped worker": (stopped(converted(compared(6), seconds=1)), "error"),
+        "conversion whose resync has lost its worker": (stopped(converted(compared(6, Progress("restore")))), "error"),
         "conversion during the resync": (converted(compared(6, Progress("restore"))), "warning"),
-        "conversion in one of several outboxes": (converted(compared(7, outboxes=["eu", "us"])), "warning"),
+        "conversion in one of several outboxes": (converted(compared(7, outboxes=["eu", "us"])), "error"),
         "refused renewal": (recorded_table(slow="the schema is frozen"), "warning"),
         "trigger function of 0.7.0": (recorded_table(is_renewable=False), "warning"),
     },
