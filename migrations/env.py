@@ -1,7 +1,8 @@
 """Alembic's entry: one script directory, two branches (`outbox`, `consumer`), each with its own version table.
 
-`outbox.postgres.schema` passes the branch, the schema and the connection as attributes. The connection is in a
-transaction that holds the migration lock. Without a connection, the statements are written to the output buffer.
+`outbox.postgres.schema` passes the branch, the schema, the operator's choices and the connection as attributes. The
+connection is in a transaction that holds the migration lock. Without a connection, the statements are written to the
+output buffer.
 """
 
 from __future__ import annotations
@@ -17,6 +18,8 @@ from outbox.postgres.schema import (
     LIMIT_IDLE_TIME,
     LIMIT_LOCK_WAITS,
     Branch,
+    check_choices,
+    choice_statements,
     exists_sql,
     has_tables_sql,
     is_compatible,
@@ -54,10 +57,18 @@ else:
     revisions = context.get_context().get_current_heads()
     if not revisions and connection.exec_driver_sql(f"SELECT {has_tables_sql(branch, schema)}").scalar():
         raise missing_revision_error(branch, schema)
-    has_converted = convert_next(partial(execute, connection), schema, max(revisions, default=None))
-    if not has_converted and not any(is_compatible(revision, branch) for revision in revisions):
-        execute(connection, statement_before(branch, schema))
+    run = partial(execute, connection)
+    choosing = choice_statements(branch, schema, attributes["choices"])
+    for statement in choosing:
+        run(statement)
+    is_current = any(is_compatible(revision, branch) for revision in revisions)
+    if revisions and not is_current:
+        check_choices(run, branch, schema)
+    has_converted = convert_next(run, schema, max(revisions, default=None))
+    if not has_converted and not is_current:
+        run(statement_before(branch, schema))
         context.run_migrations(schema=quoted)
-        execute(connection, statement_after(branch, schema))
+        for statement in (*choosing, statement_after(branch, schema)):
+            run(statement)
     attributes["is_finished"] = not has_converted
     (attributes["revision"],) = context.get_context().get_current_heads()

@@ -16,6 +16,7 @@ from django.db.models.signals import post_migrate, pre_migrate
 
 from consumer.django import configuration
 from consumer.django.checks import check_driver, check_setting
+from consumer.django.task_privileges import close_task_tables
 from outbox.postgres import drivers
 from outbox.postgres import schema as schemas
 from outbox.test_runners.django_flush import extend_flush_in_tests
@@ -117,3 +118,4 @@ def _create_result_tables(app_config: AppConfig, using: str, **_: Any) -> None:
         with connections[using].schema_editor() as editor:
             for model in missing:
                 editor.create_model(model)
+            close_task_tables(connections[using])

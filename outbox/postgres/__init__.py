@@ -11,11 +11,13 @@
 - `restores`: Waiting while a dump is restored over the tables.
 - `caller_migration`: Migrations inside the caller's transaction.
 - `conversions`: The conversion of the tables that 0.6.0 recorded, one transaction at a time.
+- `closing`: The revocation of default privileges with which every migration ends.
 - `new_objects`: The limit on default privileges for the objects that a migration adds.
 - `partitions`, `partition_log`: Partition maintenance and its log messages.
 - `partitioned_table`: Catalog queries and DDL for partitions.
 - `publications`: Logical replication of the partitioned tables.
 - `roles`: Privileges and the role script.
-- `access`: Grants that result from default privileges.
+- `access`: Default privileges in the doctor, the roles scripts and new partitions.
+- `implicit_grants`: The catalog query for the grants that result from default privileges.
 - `objects`: The catalog query for a branch's objects.
 """

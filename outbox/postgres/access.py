@@ -1,8 +1,6 @@
-"""Find and revoke the access that ``ALTER DEFAULT PRIVILEGES`` gave other roles to the library's objects.
+"""Report and revoke implicit grants outside a migration: in the doctor, the roles scripts and new partitions.
 
-Such a grant is *implicit*: nobody chose it for these tables. The catalog does not record a grant's origin, so a grantee
-counts if default privileges name it, or if it has TRUNCATE, which is left from ``GRANT ALL`` and which nothing needs.
-Owners, superusers, the generated roles and roles that an operator chose to keep are exempt.
+See `outbox.postgres.implicit_grants` for the terms, and `outbox.postgres.closing` for the rule.
 """
 
 from __future__ import annotations
@@ -14,59 +12,17 @@ from typing import Any, Final
 import psycopg
 from psycopg import sql
 
-from outbox.postgres.objects import objects_clause
+from outbox.postgres.closing import Choices, Closing
+from outbox.postgres.implicit_grants import grants_clause
 from outbox.postgres.schema import Branch, do_block
 
-#: Defines `grants`, with a row per object and grantee, and `implicit`, with a row per grantee. PUBLIC is OID 0.
-#: PostgreSQL gives PUBLIC the use of every function; that is harmless, because these run with the caller's privileges,
-#: except for one that only takes a version, and the readers of recorded tables, which check their caller themselves.
-#: The triggers of a recorded table run as the role that owns their function, so that role counts as having a login.
-#: A kept role is marked by a column privilege on the version table, which default privileges cannot produce.
-_GRANTS: Final = """
-    {objects}, grants AS (
-        SELECT kind, name, grantee, coalesce(rolname, 'PUBLIC') AS role,
-               bool_or(privilege_type = 'TRUNCATE') AS has_all
-        FROM objects, aclexplode(acl) LEFT JOIN pg_catalog.pg_roles r ON r.oid = grantee
-        WHERE grantee <> owner AND (grantee <> 0 OR kind <> 'FUNCTION') GROUP BY 1, 2, 3, 4
-    ), others AS (
-        SELECT oid, rolname, rolcanlogin FROM pg_catalog.pg_roles r
-        WHERE NOT EXISTS (SELECT FROM objects WHERE pg_has_role(r.oid, owner, 'USAGE'))
-    ), implicit AS (
-        SELECT grantee, role, count(*) AS objects, grantee <> 0 AND EXISTS (
-            SELECT FROM others o WHERE pg_has_role(o.oid, grantee, 'USAGE') AND (rolcanlogin OR o.oid IN (
-                SELECT proowner FROM pg_catalog.pg_proc WHERE proname ~ '^_outbox_(recording|changes)_'))) AS has_login
-        FROM grants
-        WHERE (grantee = 0 OR grantee IN (SELECT oid FROM others))
-            AND 2 > (SELECT count(*) FROM pg_catalog.pg_roles,
-                         substring(role FROM '^(.+)_(?:writer|relay|consumer|operator|monitor)$') AS prefix
-                     WHERE rolname IN (prefix || '_operator', prefix || '_monitor'))
-            AND grantee NOT IN (
-                SELECT kept.grantee FROM pg_catalog.pg_attribute, aclexplode(attacl) AS kept
-                WHERE attrelid IN (TABLE tables) AND attname = 'version_num')
-        GROUP BY grantee, role
-        HAVING bool_or(has_all) OR grantee IN (
-            SELECT given.grantee FROM pg_catalog.pg_default_acl, aclexplode(defaclacl) AS given, home
-            WHERE defaclnamespace IN (0, home.oid) AND (given.grantee <> 0 OR defaclobjtype IN ('r', 'S')))
-    )"""
-
-_REVOKE: Final = """
+_REPORT_LOGINS: Final = """
     DECLARE
-        item record;
+        kept name;
     BEGIN
-        FOR item IN {grants}
-            SELECT role, coalesce(has_login, false) AND role <> ALL ({revoke}::name[]) AS in_use,
-                   string_agg(format('REVOKE ALL ON %s %s FROM %s CASCADE', kind, name,
-                       CASE grantee WHEN 0 THEN role ELSE quote_ident(role) END), '; ') AS statements
-            FROM grants LEFT JOIN implicit USING (grantee, role)
-            WHERE objects IS NOT NULL OR role = ANY ({revoke}::name[]) GROUP BY 1, 2 ORDER BY 1
-        LOOP
-            IF item.in_use THEN
-                RAISE WARNING 'role % keeps its access to the % tables, because an application may log in with it',
-                    item.role, {branch} USING HINT = 'Run the roles command again with --revoke ROLE or --keep ROLE.';
-            ELSE
-                EXECUTE item.statements;
-                RAISE WARNING 'revoked the access of role % to the % tables', item.role, {branch};
-            END IF;
+        FOR kept IN {grants} SELECT role FROM implicit WHERE has_login ORDER BY role LOOP
+            RAISE WARNING 'role % keeps its access to the % tables, because an application may log in with it',
+                kept, {branch} USING HINT = 'Run the roles command again with --revoke ROLE or --keep ROLE.';
         END LOOP;
     END;"""
 
@@ -89,26 +45,29 @@ def implicit_grantees(
     connection: psycopg.Connection[Any], branch: Branch, schema: str, tables: Collection[str]
 ) -> list[ImplicitGrantee]:
     """Return the roles with implicit grants on `tables` and their related objects. Reads only the catalogs."""
-    query = sql.SQL("{} SELECT role, objects, has_login FROM implicit ORDER BY role")
-    return [ImplicitGrantee(*row) for row in connection.execute(query.format(_grants(branch, schema, tables)))]
+    grants = grants_clause(branch, schema, tables)
+    query = sql.SQL("{} SELECT role, objects, has_login FROM implicit ORDER BY role").format(grants)
+    return [ImplicitGrantee(*row) for row in connection.execute(query)]
+
+
+def closing_refusal(connection: psycopg.Connection[Any], branch: Branch, schema: str) -> str | None:
+    """Return why a migration would refuse to close the tables, or None. Reads only the catalogs, at any revision."""
+    row = connection.execute(Closing(branch, schema).refusal_query().encode()).fetchone()
+    return str(row[0]) if row else None
 
 
 def revoke_statements(
     branch: Branch, schema: str, tables: Collection[str], keep: Sequence[str], revoke: Sequence[str]
 ) -> list[str]:
-    """Return statements that revoke implicit grants and report each role. Roles with a login are only reported.
+    """Return statements that close the objects as a migration does, and report the roles with a login.
 
     Args:
-        keep: Roles to exempt from now on.
-        revoke: Roles that lose all their privileges on these objects, even if they have a login or were kept.
+        keep, revoke: See `Choices`.
     """
-    mark = sql.SQL("GRANT SELECT (version_num) ON {} TO {};")
-    version_table = sql.Identifier(schema, f"{branch}_schema_version")
-    block = sql.SQL(_REVOKE).format(grants=_grants(branch, schema, tables), revoke=list(revoke), branch=branch)
-    return [
-        *(mark.format(version_table, _grantee(role)).as_string(None) for role in keep),
-        do_block(block.as_string(None)),
-    ]
+    closing = Closing(branch, schema, tables)
+    report = sql.SQL(_REPORT_LOGINS).format(grants=grants_clause(branch, schema, tables), branch=branch)
+    steps = closing.apply(Choices(keep, revoke)), closing.refuse("roles"), closing.close(), report.as_string(None)
+    return [do_block(step) for step in steps if step]
 
 
 def restrict_to_parent(connection: psycopg.Connection[Any], partition: sql.Identifier, parent: sql.Identifier) -> None:
@@ -127,12 +86,5 @@ def restrict_to_parent(connection: psycopg.Connection[Any], partition: sql.Ident
         (partition.as_string(connection), parent.as_string(connection)),
     ).fetchall()
     for role, privileges in excess:
-        connection.execute(sql.SQL("REVOKE {} ON {} FROM {}").format(sql.SQL(privileges), partition, _grantee(role)))
-
-
-def _grantee(role: str) -> sql.Identifier:
-    return sql.Identifier("public" if role == "PUBLIC" else role)  # quoted or not, `public` means every role
-
-
-def _grants(branch: Branch, schema: str, tables: Collection[str]) -> sql.Composed:
-    return sql.SQL(_GRANTS).format(objects=objects_clause(branch, schema, tables))
+        grantee = sql.Identifier(role)  # quoted or not, `public` means every role
+        connection.execute(sql.SQL("REVOKE {} ON {} FROM {}").format(sql.SQL(privileges), partition, grantee))

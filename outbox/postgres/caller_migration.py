@@ -53,12 +53,14 @@ def _check_server(connection: Any) -> None:
 
 
 def _prepare(connection: Any, branch: schemas.Branch, schema: str) -> str | None:
-    """Create the schema if it is missing, and return the revision of the tables, or None if there are none."""
+    """Create the schema if it is missing, and check that it can be migrated. Return the tables' revision, if any."""
     if execute(connection, f"SELECT {schemas.exists_sql(schema)}") == [(False,)]:
         execute(connection, f'CREATE SCHEMA "{schema}"')
     since = _revision(connection, branch, schema)
     if since is None and execute(connection, f"SELECT {schemas.has_tables_sql(branch, schema)}") == [(True,)]:
         raise schemas.missing_revision_error(branch, schema)
+    if since is not None and not schemas.is_compatible(since, branch):
+        schemas.check_choices(partial(execute, connection), branch, schema)
     return since
 
 

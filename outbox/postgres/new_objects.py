@@ -3,7 +3,7 @@
 Default privileges apply to each new table, even if an operator has revoked them from all the earlier ones. A role
 therefore keeps a default privilege on a new object only if it has that privilege on an earlier table of the branch.
 For SELECT, that must be the branch's main table, because the others may reveal less. A first installation has no
-earlier table, and keeps all default privileges; `outbox.postgres.access` reports them.
+earlier table, so only `outbox.postgres.closing` limits its default privileges.
 """
 
 from __future__ import annotations
@@ -12,15 +12,8 @@ from typing import Final
 
 from psycopg import sql
 
+from outbox.postgres.implicit_grants import BRANCH_TABLES, MAIN_TABLES
 from outbox.postgres.objects import objects_clause
-from outbox.table_names import MANAGED_TABLES
-
-_MAIN_TABLES: Final = {"outbox": "outbox", "consumer": "processed_messages"}
-#: The outbox's tables are those whose names begin with ``outbox``.
-_TABLES: Final = {
-    "outbox": f"(?=outbox)({MANAGED_TABLES.pattern})",
-    "consumer": f"(?!outbox)({MANAGED_TABLES.pattern})",
-}
 
 #: The setting lasts until the end of the transaction.
 _LIST_EARLIER: Final = """
@@ -67,9 +60,9 @@ def list_earlier(branch: str, schema: str) -> str:
 
 def restrict_new(branch: str, schema: str) -> str:
     """Return PL/pgSQL that revokes the excess default privileges on the objects that were added since."""
-    main_table = sql.Identifier(schema, _MAIN_TABLES[branch]).as_string(None)
+    main_table = sql.Identifier(schema, MAIN_TABLES[branch]).as_string(None)
     return sql.SQL(_RESTRICT_NEW).format(objects=_objects(branch, schema), main_table=main_table).as_string(None)
 
 
 def _objects(branch: str, schema: str) -> sql.Composed:
-    return objects_clause(branch, schema, [_TABLES[branch]])
+    return objects_clause(branch, schema, BRANCH_TABLES[branch])

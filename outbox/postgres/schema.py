@@ -21,6 +21,7 @@ from psycopg import sql
 from outbox.errors import SchemaError
 from outbox.loggers import Logger
 from outbox.postgres import isolation, new_objects
+from outbox.postgres.closing import NO_CHOICES, Choices, Closing
 from outbox.postgres.drivers import sqlstate
 from outbox.settings import check_schema
 from outbox.table_names import MANAGED_MARK, MANAGED_TABLES
@@ -53,7 +54,7 @@ _alembic_lock = threading.RLock()
 
 
 def migrations_path() -> Path:
-    """Return the migration directory, for `version_locations` in your own Alembic configuration."""
+    """Return the migration directory."""
     installed = Path(__file__).parents[1] / "migrations"
     return installed if installed.is_dir() else Path(__file__).parents[2] / "migrations"
 
@@ -66,11 +67,18 @@ def _config(branch: Branch, schema: str) -> Config:
     config.set_main_option("script_location", scripts.replace("%", "%%"))
     config.set_main_option("path_separator", "newline")
     config.set_main_option("version_locations", f"{scripts}/outbox\n{scripts}/consumer".replace("%", "%%"))
-    config.attributes.update(branch=branch, schema=check_schema(schema))
+    config.attributes.update(branch=branch, schema=check_schema(schema), choices=NO_CHOICES)
     return config
 
 
-def upgrade(url: str, branch: Branch, *, schema: str = "public", wait_seconds: float = WAIT_SECONDS) -> str:
+def upgrade(
+    url: str,
+    branch: Branch,
+    *,
+    schema: str = "public",
+    wait_seconds: float = WAIT_SECONDS,
+    choices: Choices = NO_CHOICES,
+) -> str:
     """Migrate the outbox or consumer tables and return their revision.
 
     Any migrations may run concurrently. Tables at a newer, compatible revision are left unchanged.
@@ -78,10 +86,11 @@ def upgrade(url: str, branch: Branch, *, schema: str = "public", wait_seconds: f
     Args:
         wait_seconds: How long to retry while other transactions lock the tables. Each attempt waits only 0.3 s, because
             new queries queue behind it.
+        choices: The roles that keep or lose their default privileges. They apply even if no revision is missing.
 
     Raises:
         SettingsError: The URL or schema name is malformed, PostgreSQL is too old, or a pooler is in statement mode.
-        SchemaError: The tables stayed locked, or have no revision. The revision is unchanged.
+        SchemaError: The tables stayed locked or have no revision, or a role needs a choice. The revision is unchanged.
         psycopg.Error, sqlalchemy.exc.SQLAlchemyError: PostgreSQL reported an error. The revision is unchanged.
     """
     import sqlalchemy
@@ -89,6 +98,7 @@ def upgrade(url: str, branch: Branch, *, schema: str = "public", wait_seconds: f
     from outbox.postgres import connections, poolers
 
     config = _config(branch, schema)
+    config.attributes["choices"] = choices
     database = connections.engine(url, f"{branch} migrate", poolclass=sqlalchemy.NullPool)
 
     def migrate() -> bool:
@@ -162,7 +172,7 @@ def _is_lock_timeout(error: BaseException) -> bool:
     return sqlstate(error) == psycopg.errors.LockNotAvailable.sqlstate
 
 
-def upgrade_sql(branch: Branch, *, schema: str = "public") -> str:
+def upgrade_sql(branch: Branch, *, schema: str = "public", choices: Choices = NO_CHOICES) -> str:
     """Return a psql script equivalent to one attempt of `upgrade`. It skips the revisions that are already applied."""
     create_version_table, *statements = _statements(branch, schema, None)
     table = f'"{schema}".{branch}_schema_version'
@@ -173,10 +183,11 @@ def upgrade_sql(branch: Branch, *, schema: str = "public") -> str:
         else:  # PL/pgSQL rejects a result that has no destination
             body.append(re.sub(r" RETURNING [^\n]+\.version_num;", ";", statement))
     no_revision = sql.quote(str(missing_revision_error(branch, schema)))
-    upgrades = [
-        _only_if(f"NOT EXISTS (SELECT FROM {table} WHERE version_num >= '{revision}')", "".join(body))
-        for revision, body in revisions.items()
-    ]
+    revisions[head(branch)] += [*choice_statements(branch, schema, choices), statement_after(branch, schema)]
+
+    def if_missing(revision: str, statements: str) -> str:
+        return _only_if(f"NOT EXISTS (SELECT FROM {table} WHERE version_num >= '{revision}')", statements)
+
     steps = [
         f"{migration_lock(branch, schema)};",
         f"{LIMIT_LOCK_WAITS};",
@@ -186,24 +197,48 @@ def upgrade_sql(branch: Branch, *, schema: str = "public") -> str:
         ),
         _only_if(f"NOT {exists_sql(schema)}", f'CREATE SCHEMA "{schema}";'),
         _only_if(f"NOT {exists_sql(schema, f'{branch}_schema_version')}", create_version_table),
-        *without_new_access(branch, schema, upgrades),
+        *choice_statements(branch, schema, choices),
+        if_missing(head(branch), Closing(branch, schema).refuse() + "\n" + statement_before(branch, schema)),
+        *(if_missing(revision, "".join(body)) for revision, body in revisions.items()),
     ]
     return re.sub(r"[ \t]+\n", "\n", "\n\n".join(["BEGIN;", f"{isolation.READ_COMMITTED};", *steps, "COMMIT;\n"]))
 
 
+def choice_statements(branch: Branch, schema: str, choices: Choices) -> list[str]:
+    """Return the statements that apply an operator's choices if the tables exist.
+
+    They run before the check for undecided roles, and again after the revisions, which may have created the tables.
+    """
+    body = Closing(branch, schema).apply(choices)
+    return [_only_if(has_tables_sql(branch, schema), body)] if body else []
+
+
+def check_choices(execute: Callable[[str], list[tuple[Any, ...]]], branch: Branch, schema: str) -> None:
+    """Check that closing the tables can stop no application. Call this before a migration changes anything.
+
+    Args:
+        execute: Runs a statement in the migration's transaction, and returns its rows.
+
+    Raises:
+        SchemaError: An operator must first choose to keep or to revoke a role's default privileges.
+    """
+    for (refusal,) in execute(Closing(branch, schema).refusal_query()):
+        raise SchemaError(refusal)
+
+
 def without_new_access(branch: Branch, schema: str, statements: Sequence[str]) -> list[str]:
-    """Surround a migration's statements with those that limit the default privileges on its new objects."""
+    """Surround a migration's statements with those that limit default privileges. `check_choices` must have passed."""
     return [statement_before(branch, schema), *statements, statement_after(branch, schema)]
 
 
 def statement_before(branch: Branch, schema: str) -> str:
-    """Return the statement that precedes a transaction's revisions; see `outbox.postgres.new_objects`."""
-    return do_block(new_objects.list_earlier(branch, schema))
+    """Return the statement that precedes a transaction's revisions."""
+    return do_block(Closing(branch, schema).suspend_partitioning() + new_objects.list_earlier(branch, schema))
 
 
 def statement_after(branch: Branch, schema: str) -> str:
-    """Return the statement that follows them."""
-    return do_block(new_objects.restrict_new(branch, schema))
+    """Return the statement that follows them; see `outbox.postgres.new_objects` and `outbox.postgres.closing`."""
+    return do_block(new_objects.restrict_new(branch, schema) + Closing(branch, schema).close())
 
 
 def _only_if(condition: str, statements: str) -> str:

@@ -1,16 +1,28 @@
-"""An upgrade from any release gives no role new access, and takes none that a role needs."""
+"""A new site and an upgrade from any release end closed, give no role new access, and stop no application."""
+
+# ruff: noqa: F811, S608 - fixtures are imported; statements are composed of generated role names
 
 import os
 import subprocess
 import sys
 
-import psycopg
 import pytest
 
-from outbox.migrate import migrate
 from outbox.postgres import schema
+from outbox.postgres.closing import Choices
 from tests.faults.test_upgrade import EXTENDED, RELEASES, release  # noqa: F401 - a fixture
 from tests.outbox.postgres.test_access import site  # noqa: F401 - a fixture
+from tests.outbox.postgres.test_closing import (
+    BRANCHES,
+    REFUSED,
+    api_role,
+    in_own_transaction,
+    public_relations,
+    revisions,
+    with_command,
+    with_script,
+    write_as,
+)
 from tests.outbox.recorded_tables.test_snapshot_privileges import PATIENTS, RECORD_PATIENTS, rows_from_reader
 
 pytestmark = pytest.mark.long
@@ -27,19 +39,10 @@ ACCESS = """
 TABLES_OF_0_7_0 = "outbox_recordings, outbox_snapshots, consumer_copies"
 
 
-def with_command(site):  # noqa: F811 - the fixture's value
-    for branch in "outbox", "consumer":
-        schema.upgrade(site.url, branch)
-
-
-def with_script(site):  # noqa: F811
-    for branch in "outbox", "consumer":
-        site.db.execute(schema.upgrade_sql(branch).encode())
-
-
-def in_own_transaction(site):  # noqa: F811
-    with psycopg.connect(site.url) as connection:
-        migrate(connection)
+def install(release, site):
+    for package in BRANCHES:
+        command = [sys.executable, "-m", package, "migrate"]
+        subprocess.run(command, cwd=release, env=os.environ | {"DATABASE_URL": site.url}, check=True)
 
 
 CASES = [
@@ -50,7 +53,7 @@ CASES = [
 
 
 @pytest.mark.parametrize(("commit", "upgrade"), CASES)
-def test_each_role_has_the_same_access_after_the_upgrade(commit, upgrade, release, site):  # noqa: F811
+def test_each_role_has_the_same_access_after_the_upgrade(commit, upgrade, release, site):
     db = site.db
     anon = site.role("anon")
     producer = site.role("producer", "LOGIN")
@@ -62,9 +65,7 @@ def test_each_role_has_the_same_access_after_the_upgrade(commit, upgrade, releas
         site.grant_by_default(role)
     for kind in "TABLES", "SEQUENCES":
         db.execute(f"ALTER DEFAULT PRIVILEGES GRANT SELECT ON {kind} TO {backup}")
-    for package in "outbox", "consumer":
-        command = [sys.executable, "-m", package, "migrate"]
-        subprocess.run(command, cwd=release, env=os.environ | {"DATABASE_URL": site.url}, check=True)
+    install(release, site)
     assert db.execute("TABLE outbox_schema_version").fetchone() == RELEASES[commit][:1]
 
     db.execute(PATIENTS)
@@ -104,6 +105,76 @@ def test_each_role_has_the_same_access_after_the_upgrade(commit, upgrade, releas
     if not can_record:
         db.execute(RECORD_PATIENTS)
     assert [rows_from_reader(db, role) for role in roles] == [None, None, None, 50, 50]
+
+
+class OpenSite:
+    """Default privileges for PUBLIC, an API role, a backup role, and applications that rely on them in three ways."""
+
+    def __init__(self, site):
+        self.site = site
+        self.anon = api_role(site, "anon")
+        self.assumed = api_role(site, "assumed")
+        self.direct = site.role("direct", "LOGIN BYPASSRLS")
+        group = site.role("group")
+        self.member = site.role("member", f"LOGIN IN ROLE {group}")
+        self.backup = site.role("backup", "LOGIN BYPASSRLS")
+        site.grant_by_default(self.direct)
+        site.grant_by_default(group)
+        for kind in "TABLES", "SEQUENCES":
+            site.db.execute(f"ALTER DEFAULT PRIVILEGES GRANT SELECT ON {kind} TO PUBLIC, {self.backup}")
+
+    def write(self):
+        """These are statements that every release's tables accept."""
+        for role in self.assumed, self.direct, self.member:
+            with self.site.db.transaction():
+                self.site.db.execute(f"SET LOCAL ROLE {role}")
+                self.site.db.execute("SELECT outbox_record('orders', 'order.placed', '1')")
+                self.site.db.execute("UPDATE processed_messages SET consumer = consumer")
+
+    def check(self):
+        site = self.site
+        site.create_partitions(1000)
+        assert site.accessible(self.anon) | public_relations(site) == set()
+        for role in self.assumed, self.direct, self.member:
+            write_as(site, role)
+        relations = {table for table, _ in site.db.execute(ACCESS, {"role": site.db.info.user})}
+        assert set(site.db.execute(ACCESS, {"role": self.backup})) == {(table, "SELECT") for table in relations}
+
+        site.db.execute(f"{PATIENTS}; {RECORD_PATIENTS}")
+        assert rows_from_reader(site.db, self.anon) is None
+        with site.db.transaction():
+            site.db.execute(f"SET LOCAL ROLE {self.direct}; INSERT INTO patients VALUES (51, 'private')")
+        assert site.db.execute("SELECT count(*) FROM outbox WHERE topic = 'patients'").fetchone() == (1,)
+
+
+def test_new_site_is_closed_and_its_applications_write(site):
+    roles = OpenSite(site)
+    site.run("migrate", "--keep", roles.assumed)
+    roles.check()
+
+
+@pytest.mark.parametrize(("commit", "upgrade"), CASES)
+def test_open_site_is_closed_by_the_upgrade_and_its_applications_write(commit, upgrade, release, site):
+    roles = OpenSite(site)
+    install(release, site)
+    site.db.execute("CREATE TABLE outbox_0_1000 PARTITION OF outbox FOR VALUES FROM (0) TO (1000)")
+    before = site.accessible(roles.anon)
+    roles.write()
+
+    with pytest.raises(REFUSED, match=f"give {roles.anon}, {roles.assumed} access"):
+        upgrade(site)
+
+    assert revisions(site) == RELEASES[commit]
+    assert site.accessible(roles.anon) == before
+    roles.write()
+    for branch in BRANCHES:
+        choices = Choices(keep=[roles.assumed], revoke=[roles.anon])
+        if upgrade is with_script:
+            site.db.execute(schema.upgrade_sql(branch, choices=choices).encode())
+        else:
+            schema.upgrade(site.url, branch, choices=choices)
+        roles.write()
+    roles.check()
 
 
 def unavailable_on_sequences(db):

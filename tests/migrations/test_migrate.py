@@ -386,7 +386,7 @@ def test_upgrade_grants_existing_roles_a_new_table(empty_database_url: str, rele
     with connections.engine(empty_database_url, "test", poolclass=NullPool).begin() as opened:
         config.attributes["connection"] = opened
         alembic.command.upgrade(config, release)
-        opened.exec_driver_sql("GRANT ALL ON consumer_lanes TO PUBLIC")
+        opened.exec_driver_sql("GRANT SELECT, INSERT, UPDATE, DELETE ON consumer_lanes TO PUBLIC")
     schema.upgrade(empty_database_url, "consumer")
     with psycopg.connect(empty_database_url) as connection:
         granted = connection.execute(

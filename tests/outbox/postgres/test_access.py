@@ -93,11 +93,17 @@ def test_anonymous_role_is_reported_and_revoked(site: DatabaseWithRoles, redis_u
     site.role("authenticator", f'LOGIN NOINHERIT IN ROLE "{anon}"')
     site.grant_by_default(anon)
     site.db.execute("CREATE TABLE orders (id serial)")
+    site.run("migrate")
+    for kind in ("TABLES", "SEQUENCES", "FUNCTIONS"):  # as a restore does
+        site.db.execute(f'GRANT ALL ON ALL {kind} IN SCHEMA public TO "{anon}"')
     assert site.reported(anon) == [True, True]
     site.create_partitions(0)
     assert {"outbox", "outbox_0_1000", "outbox_events", "outbox_record", "dead_letters_id_seq"} < site.accessible(anon)
     assert [anon in what for what in warnings()] == [True, True]
-    site.apply_roles()
+    with pytest.raises(psycopg.errors.ObjectNotInPrerequisiteState, match="`outbox roles` with `--keep ROLE`"):
+        site.apply_roles()
+    site.db.execute("ROLLBACK")
+    site.apply_roles("--revoke", anon)
     assert sum(anon in notice for notice in site.notices) == 2
     site.create_partitions(1000)
     assert site.accessible(anon) == {"orders", "orders_id_seq"}
@@ -127,6 +133,9 @@ def test_grants_that_outlive_their_default_privileges_are_found(site: DatabaseWi
     anon, analyst = site.role("anon"), site.role("analyst")
     site.grant_by_default(anon)
     site.db.execute("ALTER DEFAULT PRIVILEGES GRANT SELECT ON TABLES TO PUBLIC")
+    site.run("migrate")
+    site.db.execute(f"GRANT ALL ON ALL TABLES IN SCHEMA public TO {anon}")
+    site.db.execute("GRANT SELECT ON ALL TABLES IN SCHEMA public TO PUBLIC")
     assert site.reported("PUBLIC") == [True, True]
     for kind in ("TABLES", "SEQUENCES", "FUNCTIONS"):
         site.db.execute(f"ALTER DEFAULT PRIVILEGES IN SCHEMA public REVOKE ALL ON {kind} FROM {anon}")

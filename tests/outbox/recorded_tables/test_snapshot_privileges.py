@@ -117,8 +117,7 @@ def test_new_site_gives_an_api_role_no_snapshot_and_keeps_its_relays_working(sit
     for role in anon, application:
         site.grant_by_default(role)
     schema.upgrade(site.url, "outbox")
-    [record] = [each for each in caplog.records if each.levelname == "WARNING"]
-    assert anon in record.getMessage()
+    assert {anon in each.getMessage() for each in caplog.records if each.levelname == "WARNING"} == {True}
     db.execute(f"{PATIENTS}; {RECORD_PATIENTS}")
     assert "outbox_snapshots" not in site.accessible(anon)
     assert [rows_from_reader(db, role) for role in (anon, application)] == [None, 50]
