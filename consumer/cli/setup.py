@@ -20,13 +20,17 @@ def migrate(
     schema: Schema = None,
     sql: Annotated[bool, typer.Option("--sql", help="Print the statements for a DBA instead of running them.")] = False,
     as_json: Json = False,
+    keep: KeepRoles = None,
+    revoke: RevokeRoles = None,
 ) -> None:
     """Create or upgrade the consumer's tables. Safe to run at any time, including concurrently.
+
+    A migration revokes the access that default privileges give to PUBLIC and to roles without a login.
 
     Example: consumer migrate
     """
     warn_of_unknown_variables(ConsumerSettings, RelaySettings)
-    run_migrate("consumer", ROLES, schema, sql, as_json)
+    run_migrate("consumer", ROLES, schema, sql, as_json, keep or (), revoke or ())
 
 
 def roles(schema: Schema = None, prefix: Prefix = "outbox", keep: KeepRoles = None, revoke: RevokeRoles = None) -> None:

@@ -82,7 +82,7 @@ Prefix = Annotated[str, typer.Option("--prefix", help="Prefix for role or user n
 KeepRoles = Annotated[
     list[str] | None,
     typer.Option(
-        "--keep", metavar="ROLE", help="Keep this role's access from default privileges, and stop reporting it."
+        "--keep", metavar="ROLE", help="Keep or restore this role's access from default privileges, permanently."
     ),
 ]
 RevokeRoles = Annotated[
@@ -221,7 +221,13 @@ def warn_of_unknown_variables(*read: type[Settings]) -> None:
 
 
 def run_migrate(
-    branch: schemas.Branch, roles: Mapping[str, Role], option: str | None, sql: bool, as_json: bool
+    branch: schemas.Branch,
+    roles: Mapping[str, Role],
+    option: str | None,
+    sql: bool,
+    as_json: bool,
+    keep: Sequence[str],
+    revoke: Sequence[str],
 ) -> None:
     """Run ``outbox migrate`` or ``consumer migrate``, and warn about default privileges and an ignored search path.
 
@@ -232,16 +238,18 @@ def run_migrate(
     from outbox.doctor.search_path import check_search_path
     from outbox.postgres import connections
     from outbox.postgres import schema as schemas
+    from outbox.postgres.closing import Choices
     from outbox.settings import database_url_from_environment
 
+    choices = Choices(keep, revoke)
     configured = option or os.environ.get(f"{branch.upper()}_SCHEMA")
     schema = check_schema(configured or "public")
     if sql:
-        sys.stdout.write(schemas.upgrade_sql(branch, schema=schema))
+        sys.stdout.write(schemas.upgrade_sql(branch, schema=schema, choices=choices))
         return
     with report_elapsed("migrating"):
         url = database_url_from_environment()
-        revision = schemas.upgrade(url, branch, schema=schema)
+        revision = schemas.upgrade(url, branch, schema=schema, choices=choices)
         with connections.connect(url, f"{branch} migrate", autocommit=True) as connection:
             findings = list(check_grants(connection, branch, schema, roles))
             findings += check_search_path(connection, branch, is_schema_set=bool(configured))

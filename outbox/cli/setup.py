@@ -18,8 +18,12 @@ def migrate(
     schema: Schema = None,
     sql: Annotated[bool, typer.Option("--sql", help="Print the statements for a DBA instead of running them.")] = False,
     as_json: Json = False,
+    keep: KeepRoles = None,
+    revoke: RevokeRoles = None,
 ) -> None:
     """Create or upgrade the outbox tables. Safe to run at any time, including concurrently.
+
+    A migration revokes the access that default privileges give to PUBLIC and to roles without a login.
 
     It also adapts the trigger functions of recorded tables to your own migrations, as a running relay does.
 
@@ -31,7 +35,7 @@ def migrate(
     from outbox.settings import RelaySettings
 
     warn_of_unknown_variables(RelaySettings)
-    run_migrate("outbox", ROLES, schema, sql, as_json)
+    run_migrate("outbox", ROLES, schema, sql, as_json, keep or (), revoke or ())
 
 
 def roles(schema: Schema = None, prefix: Prefix = "outbox", keep: KeepRoles = None, revoke: RevokeRoles = None) -> None:
