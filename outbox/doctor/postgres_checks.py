@@ -189,10 +189,20 @@ def tables(
     except (SchemaError, SettingsError) as failure:
         what, _, do = str(failure).partition("; ")
         yield error("schema-revision", what, f"{do[:1].upper()}{do[1:]}.")
+        yield from _check_choices(connection, branch, schema)
         return
     if not secured:
         yield ok("database-rights", f"this role has the required privileges on the {branch} tables")
     yield ok("schema-revision", f"the {branch} tables in schema {schema} are at revision {revision}")
+
+
+def _check_choices(connection: Connection, branch: schemas.Branch, schema: str) -> Iterator[Finding]:
+    """Check for roles that would make the next migration fail."""
+    with read_only_transaction(connection):
+        refusal = access.closing_refusal(connection, branch, schema)
+    if refusal:
+        what, _, do = refusal.rpartition("; ")
+        yield error("default-privileges", f"the migration needs a choice: {what}", f"{do[:1].upper()}{do[1:]}.")
 
 
 def check_purge_privileges(connection: Connection, schema: str, wanted: Mapping[str, str]) -> Finding:
@@ -257,7 +267,7 @@ def check_grants(
         if grantee.has_login:
             fix = f"Grant it the generated roles that it needs, then run: {command} --revoke {name} | psql."
         else:
-            fix = f"Revoke it: {command} | psql."
+            fix = f"Revoke it: {command} --revoke {name} | psql."
         yield warning(
             "default-privileges",
             f"role {grantee.role} has access to {format_count(grantee.objects, f'{branch} object')} in schema {schema} "
