@@ -60,9 +60,9 @@ _REVOKE: Final = """
         END LOOP;
     END;"""
 
-#: Gives a kept role what its default privileges would have given it, unless it can already use the table that `gate`
-#: names: an operator may have narrowed its grants. Snapshots have their own rules. The version table's owner is the
-#: role that created the objects, even if a roles script has transferred some of them.
+#: Gives a kept role what its default privileges would have given it. An operator may have narrowed its access, so that
+#: happens only if it has no grant left, and cannot use the table that `gate` names. Snapshots have their own rules. The
+#: version table's owner is the role that created the objects, even if a roles script has transferred some of them.
 _REOPEN: Final = """
     DECLARE
         statement text;
@@ -82,6 +82,7 @@ _REOPEN: Final = """
         WHERE defaclrole = owner AND defaclnamespace IN (0, namespace)
             AND defaclobjtype = CASE kind WHEN 'TABLE' THEN 'r' WHEN 'SEQUENCE' THEN 'S' ELSE 'f' END
             AND coalesce(rolname, 'PUBLIC') = ANY ({keep}::name[])
+            AND grantee NOT IN (SELECT grantee FROM grants)
             AND NOT has_any_column_privilege(grantee, gate, 'SELECT, INSERT')
         GROUP BY kind, name, rolname
         LOOP
@@ -104,7 +105,7 @@ class Choices:
     """An operator's decisions about roles with implicit grants.
 
     Attributes:
-        keep: Roles that are exempt from now on. One that has lost its default privileges gets them back.
+        keep: Roles that are exempt from now on. One that has lost all its access gets its default privileges back.
         revoke: Roles that lose all their privileges on the objects, even if they have a login or were kept.
 
     Raises:
@@ -130,16 +131,17 @@ class Closing:
         self._branch = branch
         self._schema = schema
         self._grants = grants_clause(branch, schema, [*BRANCH_TABLES[branch], *tables])
-        self._version_table = sql.Identifier(schema, f"{branch}_schema_version")
+        self._version_table = sql.Identifier(schema, f"{branch}_schema_version").as_string(None)
+        self._mark = f"SELECT (version_num) ON {self._version_table}"  # the privilege that marks a kept role
 
     def apply(self, choices: Choices) -> str:
         """Apply an operator's choices. The tables must exist, at any revision."""
         steps = []
         if choices.revoke:
             steps.append(self._revoke(sql.SQL("role = ANY ({}::name[])").format(_names(choices.revoke))))
-            steps += [self._mark("REVOKE {} FROM {};", role) for role in choices.revoke]
+            steps += [f"REVOKE {self._mark} FROM {_target(role)};" for role in choices.revoke]
         if choices.keep:
-            steps += [self._mark("GRANT {} TO {};", role) for role in choices.keep]
+            steps += [f"GRANT {self._mark} TO {_target(role)};" for role in choices.keep]
             steps.append(self._reopen(choices.keep))
         return "\n".join(steps)
 
@@ -174,13 +176,10 @@ class Closing:
     def _revoke(self, condition: sql.Composable) -> str:
         return sql.SQL(_REVOKE).format(grants=self._grants, condition=condition, branch=self._branch).as_string(None)
 
-    def _mark(self, template: str, role: str) -> str:
-        return template.format(f"SELECT (version_num) ON {self._version_table.as_string(None)}", _target(role))
-
     def _reopen(self, roles: Sequence[str]) -> str:
         block = sql.SQL(_REOPEN).format(
             grants=self._grants,
-            version_table=self._version_table.as_string(None),
+            version_table=self._version_table,
             task_tables=f"^{TASK_TABLES}(_id_seq)?$",
             keep=_names(roles),
         )

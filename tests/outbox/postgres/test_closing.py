@@ -167,6 +167,19 @@ def test_migrate_takes_the_choices(site, is_new, as_script):
     assert site.reported(authenticated) == [False, False]
 
 
+def test_roles_scripts_take_the_choices_on_the_old_schema(site):
+    anon = api_role(site, "anon")
+    authenticated = api_role(site, "authenticated")
+    install_0_8_0(site)
+    with pytest.raises(REFUSED, match=f"give {authenticated} access"):
+        site.apply_roles("--revoke", anon)
+    site.db.execute("ROLLBACK")
+    site.apply_roles("--keep", authenticated, "--revoke", anon)
+    with_command(site)
+    assert site.accessible(anon) == set()
+    write_as(site, authenticated)
+
+
 def test_incomplete_choice_changes_nothing(site):
     anon = api_role(site, "anon")
     authenticated = api_role(site, "authenticated")
@@ -176,6 +189,18 @@ def test_incomplete_choice_changes_nothing(site):
     assert result.exit_code != 0
     assert f"give {authenticated} access" in f"{result.stderr}{result.exception}"
     assert site.accessible(anon) == before
+
+
+@pytest.mark.parametrize("name", ["Our out.box", "a$do$"])
+def test_names_are_quoted(site, name):
+    kept = site.role("Kept's 100% {0} $do$")
+    closed = site.role("Closed's; {1}")
+    site.db.execute(f'ALTER DEFAULT PRIVILEGES GRANT ALL ON TABLES TO "{kept}", "{closed}"')
+    schema.upgrade(site.url, "outbox", schema=name)
+    site.db.execute(schema.upgrade_sql("outbox", schema=name, choices=Choices(keep=[kept])).encode())
+    can_read = "SELECT has_table_privilege(%s, %s, 'SELECT')"
+    found = [site.db.execute(can_read, [role, f'"{name}".outbox_events']).fetchone() for role in (kept, closed)]
+    assert found == [(True,), (False,)]
 
 
 def test_role_cannot_be_both_kept_and_revoked():
@@ -260,9 +285,13 @@ def test_upgrade_needs_a_choice_if_an_application_may_depend_on_the_grants(site,
     role = "PUBLIC" if "public" in case else group
     with pytest.raises(SchemaError, match=f"give {role} access"):
         schema.upgrade(site.url, "outbox")
-    before = site.accessible(group) | public_relations(site)
+    privileges = """
+        SELECT name, has_table_privilege(%(role)s, name, 'INSERT'), has_table_privilege(%(role)s, name, 'SELECT')
+        FROM unnest(ARRAY['outbox', 'outbox_events']) AS name
+    """
+    before = site.db.execute(privileges, {"role": role.lower()}).fetchall()
     schema.upgrade(site.url, "outbox", choices=Choices(keep=[role]))
-    assert before & {"outbox"} <= site.accessible(role.lower())
+    assert site.db.execute(privileges, {"role": role.lower()}).fetchall() == before
 
 
 @pytest.mark.parametrize("case", NO_DEPENDENCIES)
@@ -289,7 +318,23 @@ def test_role_that_the_migration_assumes_needs_no_choice(site, is_new):
     write_as(site, owner)
 
 
-def test_role_that_cannot_revoke_does_not_advance_the_revision(site):
+def test_previous_owner_closes_the_tables_that_the_roles_scripts_have_transferred(site):
+    unused = site.role("unused")
+    owner = site.role("owner", "LOGIN")
+    site.db.execute(f"GRANT ALL ON SCHEMA public TO {owner}; SET ROLE {owner}")
+    install_0_8_0(site)
+    site.db.execute("RESET ROLE")
+    site.apply_roles()
+    site.create_partitions(0)
+    site.db.execute(f"GRANT ALL ON ALL TABLES IN SCHEMA public TO {unused}")
+    with site.db.transaction():
+        site.db.execute(f"SET LOCAL ROLE {owner}")
+        migrate(site.db)
+    assert site.accessible(unused) == set()
+    assert "outbox" in site.accessible(f"{site.prefix}_monitor")
+
+
+def test_migration_fails_if_its_role_cannot_close_a_partition(site):
     site_of_0_8_0(site, "CREATE TABLE outbox_0_10 PARTITION OF outbox FOR VALUES FROM (0) TO (10)")
     owner = site.role("owner")
     names = "SELECT relname FROM pg_class WHERE relnamespace = 'public'::regnamespace AND relkind IN ('r', 'p', 'v')"
