@@ -48,7 +48,7 @@ def case(database: Provider, redis: Provider, *warnings: str, mark: pytest.MarkD
         case(providers.heroku_postgres, providers.heroku_key_value_store, mark=pytest.mark.long),
         case(providers.aurora, providers.elasticache_serverless, "database-functions"),
         case(providers.rds_proxy, providers.elasticache, "redis-eviction"),
-        case(providers.supabase, providers.redis_cloud, "default-privileges"),
+        case(providers.supabase, providers.redis_cloud),
     ],
 )
 def test_procfile_delivers_an_event_and_a_task(
