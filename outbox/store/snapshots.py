@@ -28,7 +28,8 @@ _PAGE_BYTES: Final = 1 << 19
 _KEPT_SNAPSHOTS: Final = 3
 
 _DESCRIBE: Final = """
-    SELECT EXISTS (SELECT FROM {schema}.outbox_snapshots), topic, type, key, fields, repaired, listed, changed
+    SELECT EXISTS (SELECT FROM {schema}.outbox_snapshots), topic, type, key, fields, repaired, listed, changed,
+        stale IS NOT NULL
     FROM (SELECT) one_row LEFT JOIN (
         SELECT definition ->> 'topic' AS topic, definition ->> 'type' AS type, named.*
         FROM {schema}._outbox_definitions(), LATERAL (
@@ -119,10 +120,18 @@ class Snapshots:
         """Return the recorded tables by topic, and whether any snapshot is stored. Takes no lock on those tables."""
         rows = self._execute(connection, _DESCRIBE).fetchall()
         recordings = {}
-        for _, topic, event_type, key, fields, repaired, listed, changed in rows:
+        for _, topic, event_type, key, fields, repaired, listed, changed, is_stale in rows:
             if topic is not None:
                 recordings[topic] = Recording(
-                    event_type, key or [], fields or [], epoch, repaired or 0, listed or 0, identity, changed or 0
+                    type=event_type,
+                    key=key or [],
+                    fields=fields or [],
+                    epoch=epoch,
+                    repaired=repaired or 0,
+                    listed=listed or 0,
+                    identity=identity,
+                    changed=changed or 0,
+                    is_stale=is_stale,
                 )
         return recordings, rows[0][0]
 

@@ -64,6 +64,8 @@ class Recording(msgspec.Struct, frozen=True):
         listed: Changes whenever the producer adds a field, even one that it had listed before.
         identity: See `SnapshotPage`.
         changed: Increases after each migration that may have changed rows without events. A relay of 0.7.0 sends 0.
+        is_stale: Such a migration is known to concern rows, unlike mere upkeep or a restore. It stays true until every
+            kept copy has been compared. A relay of 0.8.0 omits it.
     """
 
     type: str
@@ -74,6 +76,7 @@ class Recording(msgspec.Struct, frozen=True):
     listed: int
     identity: str = ""
     changed: int = 0
+    is_stale: bool = False
 
 
 class Listing(NamedTuple):
