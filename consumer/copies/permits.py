@@ -10,9 +10,10 @@ from collections.abc import Sequence
 from typing import Literal
 
 from consumer.copies.phases import Resync
+from outbox.transport.redis.outboxes import Recording
 
 WriteRefusal = Literal["other_redis", "other_source"]
-DeleteRefusal = Literal["shared_table", "several_outboxes", "list_lost", "deploying", "not_asked"]
+DeleteRefusal = Literal["shared_table", "several_outboxes", "list_lost", "deploying", "not_asked", "other_epoch"]
 
 
 def refusal_to_write(*, is_workers_redis: bool = True, source: str = "", sender: str = "") -> WriteRefusal | None:
@@ -30,10 +31,28 @@ def refusal_to_write(*, is_workers_redis: bool = True, source: str = "", sender:
     return None
 
 
+def may_follow_migration(last: Resync, source: Recording) -> bool:
+    """Return whether a migration of the source, such as dropping a partition, explains the rows that are now extra.
+
+    Nobody has asked for their deletion, so no other explanation may be known: an extra row can be the only record of
+    a commit that the source has lost, or of something that the consumer's application has inserted.
+
+    Args:
+        last: The copy's last resync, which had the same source.
+    """
+    if not (source.is_stale and source.changed > last.source.changed):
+        return False
+    if source.epoch != last.source.epoch:
+        return False
+    return not (last.differences.kept or last.outboxes)
+
+
 def refusal_to_delete(
-    resync: Resync, *, shared_with: Sequence[str], is_only_outbox: bool, listed: int
+    resync: Resync, *, shared_with: Sequence[str], is_only_outbox: bool, listed: int, epoch: int | None
 ) -> DeleteRefusal | None:
-    """Return why a row that the snapshot did not list must stay. Only with ``not_asked`` is it known to be extra.
+    """Return why a row that the snapshot did not list must stay.
+
+    Only with ``not_asked`` and ``other_epoch`` is it known to be extra.
 
     Read the facts after the rows, so that they include everyone who has written one of those.
 
@@ -41,6 +60,7 @@ def refusal_to_delete(
         shared_with: The copies of other topics in the same table.
         is_only_outbox: No other outbox publishes the topic.
         listed: The number of keys in this process's `ListedKeys`.
+        epoch: See `Site.epoch`.
     """
     if shared_with:
         return "shared_table"
@@ -50,6 +70,10 @@ def refusal_to_delete(
         return "list_lost"
     if resync.rollout == "running":  # a row that an old worker's handler has just inserted may have no version
         return "deploying"
-    if not resync.may_delete:
+    if resync.may_delete:
+        return None
+    if not resync.follows_migration:
         return "not_asked"
+    if epoch != resync.source.epoch:  # the snapshot may lack commits that the source has lost meanwhile
+        return "other_epoch"
     return None

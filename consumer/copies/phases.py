@@ -66,6 +66,8 @@ class Resync(msgspec.Struct, frozen=True):
         key: The `listing_key` under which it marks rows as listed.
         is_fill: The copy lacks rows or a column until it finishes.
         may_delete: A person has asked for it; see `permits`.
+        follows_migration: See `may_follow_migration`. It is apart from `may_delete`, so that a worker of 0.8.0, which
+            would not notice a failover of the source, deletes nothing for it.
         pure_table: The OID of the table, if a resync has ever left it without other rows than the source's.
         identity: The `SnapshotPage.identity` of the copy's source, once it is known.
         rollout, crash_mark: At its start. See `Rollout` and `State`.
@@ -87,6 +89,7 @@ class Resync(msgspec.Struct, frozen=True):
     key: str
     is_fill: bool = False
     may_delete: bool = False
+    follows_migration: bool = False
     pure_table: int | None = None
     identity: str = ""
     rollout: Rollout = "none"
@@ -175,7 +178,7 @@ def rejected(resync: Resync, key: str, error: str) -> Resync:
 
 
 def without_deleting(resync: Resync) -> Resync:
-    return replace(resync, may_delete=False)
+    return replace(resync, may_delete=False, follows_migration=False)
 
 
 def finished(resync: Resync, table: int) -> Resync:

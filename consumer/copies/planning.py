@@ -9,7 +9,8 @@ from msgspec.structs import replace
 
 from consumer.copies.definition import KeptCopy
 from consumer.copies.layout import Column, Layout
-from consumer.copies.phases import Resync, Rollout, restarted
+from consumer.copies.permits import may_follow_migration
+from consumer.copies.phases import Resync, Rollout, restarted, without_deleting
 from consumer.copies.state import Fit, State
 from outbox.errors import SettingsError
 from outbox.transport.copies import Cause
@@ -90,12 +91,12 @@ def needs_fill(state: State, layout: Layout, source: Recording) -> bool:
 def due_resync(state: State, layout: Layout, source: Recording, *, is_deploying: bool) -> Resync | None:
     """Return the resync that a worker should begin, if any. The copy has none in progress, and no mismatch.
 
-    Only one that `outbox record-rows` has asked for deletes extra rows, and only from a table that never had rows of
-    its own, or whose owner has let `consumer resync` delete them.
+    Only one that follows `outbox record-rows` or a migration of the source deletes extra rows, and only from a table
+    that never had rows of its own, or whose owner has let `consumer resync` delete them.
     """
     last = state.outcome
     is_deployed = state.awaits_deployment and not is_deploying
-    is_repair = last is not None and _is_repair_requested(last, source)
+    is_repair = last is not None and _is_same_source(last, source) and source.repaired > last.source.repaired
     cause: Cause
     if last is None or is_deployed or needs_fill(state, layout, source):
         cause = "fill"
@@ -108,17 +109,19 @@ def due_resync(state: State, layout: Layout, source: Recording, *, is_deploying:
     else:
         return None
     resync = _new(state, cause, layout, source, is_deploying)
-    return replace(resync, may_delete=is_repair and resync.pure_table == layout.oid)
+    if last is None or last.pure_table != layout.oid or not _is_same_source(last, source):
+        return resync
+    return replace(resync, may_delete=is_repair, follows_migration=may_follow_migration(last, source))
 
 
-def _is_repair_requested(last: Resync, source: Recording) -> bool:
-    """Whether the copy's source has run `outbox record-rows` since the last resync began.
+def _is_same_source(last: Resync, source: Recording) -> bool:
+    """Whether a description can be compared with that of the last resync.
 
     `Resync.identity` names the database that sent the rows. If a worker had the wrong Redis, `source` or the
     description in `last` is another database's, whose versions are unrelated. A relay of 0.7.0 gives no identity.
     """
     identities = {last.identity, last.source.identity, source.identity} - {""}
-    return len(identities) <= 1 and source.repaired > last.source.repaired
+    return len(identities) <= 1
 
 
 def commanded_resync(state: State, layout: Layout, source: Recording, *, is_deploying: bool) -> Resync:
@@ -151,10 +154,11 @@ def _new(state: State, cause: Cause, layout: Layout, source: Recording, is_deplo
 def resumed(resync: Resync, layout: Layout, *, is_recent: bool) -> Resync:
     """Return an abandoned resync for a worker. That deletes nothing for a command, which nobody may be watching."""
     has_same_key = resync.key in (listing_key(layout), layout.key_identity)  # the second is from 0.7.0
-    may_delete = resync.may_delete and resync.cause != "command" and has_same_key
+    if resync.cause == "command" or not has_same_key:
+        resync = without_deleting(resync)
     if not (is_recent and has_same_key):
         resync = restarted(resync, floor=0)
-    return replace(resync, runner=uuid.uuid4(), key=listing_key(layout), may_delete=may_delete)
+    return replace(resync, runner=uuid.uuid4(), key=listing_key(layout))
 
 
 def is_retry_due(compared_seconds: float, failing_seconds: float) -> bool:

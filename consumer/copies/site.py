@@ -15,7 +15,7 @@ from outbox.errors import AccessDenied, WrongKeyType
 from outbox.transport import Transport
 from outbox.transport.capabilities import capabilities_of
 from outbox.transport.naming import first_streams, qualified
-from outbox.transport.redis.outboxes import Recording
+from outbox.transport.redis.outboxes import Listing, Recording
 from outbox.transport.redis.snapshots import SnapshotChannel
 from outbox.transport.types import or_raise
 
@@ -83,10 +83,18 @@ class Site:
         readers = [each for each in workers if each.consumer == self.copies.consumer and topic in each.topics]
         return any(topic not in each.copied_topics for each in readers)
 
+    def epoch(self, topic: str, outbox: str) -> int | None:
+        """Return the epoch in the relay's present description of the source, or None if Redis has lost that."""
+        source = self._listing(topic).recordings.get(outbox)
+        return source.epoch if source else None
+
+    def _listing(self, topic: str) -> Listing:
+        assert self._capabilities.outboxes is not None
+        return or_raise(self._capabilities.outboxes.listings([topic])[topic])
+
     def active_outboxes(self, topic: str) -> list[str]:
         """Return the names that Redis or the database knows, unless they are retired. Either may have lost some."""
-        assert self._capabilities.outboxes is not None
-        listing = or_raise(self._capabilities.outboxes.listings([topic])[topic])
+        listing = self._listing(topic)
         known = [each for each in self._query(self._known.all) if each.topic == topic]
         # The consumer's database.
         names = {state.outbox for state in self._query(self.copies.states, topic) if state.fit.source}

@@ -142,21 +142,6 @@ def test_relay_that_may_not_take_snapshots_renews_the_trigger_function(services,
     assert "price" in services.catalog.value("SELECT prosrc FROM pg_proc JOIN _outbox_definitions() ON oid = recorder")
 
 
-def test_rows_of_a_dropped_partition_are_reported_and_kept(services):
-    services.catalog.execute("""
-        CREATE TABLE products (id int PRIMARY KEY, cents int, name text) PARTITION BY LIST (id);
-        CREATE TABLE first PARTITION OF products FOR VALUES IN (1);
-        CREATE TABLE second PARTITION OF products FOR VALUES IN (2);
-        INSERT INTO products VALUES (1), (2)
-    """)
-    services.store.execute("CREATE TABLE prices (id int PRIMARY KEY, cents int, name text)")
-    services.catalog.record(columns=["cents", "name"])
-    services.start()
-    services.catalog.execute("DROP TABLE first")
-    assert until_resynced(services).differences == Differences(kept=1)
-    assert services.store.value("SELECT count(*) FROM prices") == 2
-
-
 def test_consumer_with_handlers_is_named_until_the_rows_are_recorded(services):
     services.create()
     services.catalog.record_rows()

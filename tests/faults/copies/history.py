@@ -5,6 +5,7 @@ seed, a state in which a single guard keeps a live row from being deleted.
 """
 
 from collections import Counter
+from contextlib import contextmanager
 from functools import partial
 from urllib.parse import urlsplit
 
@@ -99,6 +100,9 @@ class History:
                 History.second_relay_after_a_flush,
                 History.second_topic_in_the_table,
                 History.command_during_a_deployment,
+                History.migration_removes_rows,
+                History.migration_after_a_failover,
+                History.failover_after_a_migration,
             ]
             self._random.shuffle(episodes)
             episodes.append(History.second_outbox)  # it stays, and no later resync would sweep
@@ -242,6 +246,43 @@ class History:
         self._until_idle(source)
         self._settle()
 
+    def migration_removes_rows(self):
+        """Only the row that the migration has removed leaves the copy."""
+        self._settle()
+        earlier = self._state().outcome
+        self._remove_row()
+        self._note_migration()
+        with self._simulation.without(self._simulation.flush_redis):  # a sweep needs the relay's description
+            found = self._until_compared("restore", earlier).differences
+        assert (found.extra, found.kept) == (1, 0), "wrong count"
+        self._until_migration_is_covered()
+
+    def migration_after_a_failover(self):
+        """The copy has the only record of a lost row. Only the last resync's count of kept rows protects it."""
+        self._settle()
+        earlier = self._state().outcome
+        with self._losing_row() as fail_over:
+            fail_over()
+            earlier = self._until_compared("restore", earlier)
+            self._note_migration()
+            assert self._until_compared("restore", earlier).differences.kept == 1
+
+    def failover_after_a_migration(self):
+        """The resync may delete when it begins, but its snapshot is from after a failover that has lost a row."""
+        simulation = self._simulation
+        self._settle()
+        with self._losing_row() as fail_over, simulation.without_faults():
+            self._note_migration()
+            begun = self._until_resync(lambda resync: resync.follows_migration)
+            fail_over()
+
+            def has_resynced():
+                state = self._state()
+                return not state.resync and state.outcome.source.epoch > begun.source.epoch
+
+            simulation.until(has_resynced, "the copy is compared in the new epoch")
+            assert self._state().outcome.differences.kept == 1
+
     def second_outbox(self):
         """A shard publishes the same topic under its own name, so neither snapshot lists every live row."""
         simulation = self._simulation
@@ -253,6 +294,51 @@ class History:
         is_later = "SELECT _outbox_next_version() > %s"
         simulation.until(lambda: self._services.catalog.value(is_later, (filled.floor,)), "the versions advance")
         assert self._resync("record-rows").outboxes == ["", "west"]
+
+    # --- migrations and failovers of the catalog ---
+
+    def _remove_row(self):
+        """Leave a row in the copy that the source has removed without an event."""
+        key = self._tables.insert()
+        self._settle()
+        self._flush_wal()
+        self._services.write_unrecorded(f"DELETE FROM products WHERE id = {key}")  # noqa: S608 - an integer
+
+    def _note_migration(self):
+        """Act as maintenance does after a partition with rows was dropped."""
+        self._services.catalog.execute(
+            "UPDATE outbox_recordings SET stale = 'a test', changed = _outbox_next_version()"
+        )
+
+    def _until_migration_is_covered(self, damage=()):
+        """End with `outbox record-rows`, so that the next episode begins with a description that stays."""
+        self._services.catalog.execute("UPDATE outbox_recordings SET stale = NULL")
+        self._simulation.until(lambda: not self._state().fit.source.is_stale, "the report ends")
+        self._resync("record-rows", damage)
+
+    @contextmanager
+    def _losing_row(self):
+        """Yield a function that fails the catalog over. The row that it loses counts as live until the block ends."""
+        simulation = self._simulation
+        key = self._tables.insert()
+        self._settle()
+        self._flush_wal()
+
+        def fail_over():
+            simulation.stop("relays")
+            self._tables.other_lives.add(key)
+            self._services.write_unrecorded(f"DELETE FROM products WHERE id = {key}")  # noqa: S608 - an integer
+            self._services.catalog.execute("""
+                DELETE FROM outbox_snapshots;
+                INSERT INTO outbox_epoch (epoch, timeline)
+                SELECT epoch + 1, timeline FROM outbox_epoch ORDER BY epoch DESC LIMIT 1
+            """)
+            for _ in range(2):
+                simulation.start_relay()
+
+        yield fail_over
+        self._tables.other_lives.remove(key)
+        self._until_migration_is_covered({"extra": 1})
 
     # --- other producers ---
 

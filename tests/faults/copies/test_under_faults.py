@@ -3,7 +3,8 @@
 import pytest
 from msgspec.structs import replace
 
-from consumer.copies.permits import refusal_to_delete, refusal_to_write
+from consumer.copies.permits import may_follow_migration, refusal_to_delete, refusal_to_write
+from outbox.transport.copies import Differences
 from tests.faults.copies.history import History, create_databases
 from tests.faults.copies.simulation import Simulation
 
@@ -43,6 +44,16 @@ REMOVALS = {
         [History.command_during_a_deployment],
         _DELETE,
         lambda resync, **facts: refusal_to_delete(replace(resync, rollout="none"), **facts),
+    ),
+    "kept_rows": (
+        [History.migration_after_a_failover],
+        "consumer.copies.planning.may_follow_migration",
+        lambda last, source: may_follow_migration(replace(last, differences=Differences()), source),
+    ),
+    "other_epoch": (
+        [History.failover_after_a_migration],
+        _DELETE,
+        lambda resync, **facts: refusal_to_delete(resync, **facts | {"epoch": resync.source.epoch}),
     ),
     "stream_claim": ([], "outbox.relay.snapshots.claims.TopicClaims._claim", lambda *_: None),  # the fill needs it
 }
