@@ -51,8 +51,8 @@ def resync(
     The producer's relay must be running, and reads its whole table. Both services can keep writing. Without --yes, the
     command first shows what it would change.
 
-    Exit code 0: no row was wrong; 3: some rows were wrong, even if they are now corrected; 1: a table could not be
-    compared. The other tables are still compared.
+    Exit code 0: no row was wrong; 3: some rows were wrong, even if they are now corrected, or the source no longer
+    publishes a copied column; 1: a table could not be compared. The other tables are still compared.
 
     Example: consumer resync myapp.handlers:store prices --check
     """
@@ -76,7 +76,7 @@ def resync(
         typer.echo(json.dumps([result_json(result) for result in results], indent=2))
     if any(result.outcome is None for result in results):
         raise typer.Exit(1)
-    if any(result.outcome and result.outcome.differences.wrong for result in results):
+    if any(result.has_wrong_data for result in results):
         raise typer.Exit(3)
 
 
@@ -145,11 +145,11 @@ class _Command:
             raise Unfinished("the command was interrupted before it began")
         if mode == "preview":
             resyncer.require_own_table(copy)
-        _, fit = resyncer.fit(copy, source)
+        _, fit = resyncer.fit(copy, outbox, source)
         runner = resyncer.begin(copy, outbox, source, is_check=mode != "correct", is_new_source=self._is_new_source)
         outcome = _show_progress(_label(table, outbox), resyncer.run(runner, self._stopping))
         samples = {kind: keys for kind, keys in sorted(runner.samples.items()) if keys}
-        return Result(copy, table, outbox, outcome, samples, fit.absent, runner.pending_deletions)
+        return Result(copy, table, outbox, outcome, samples, fit.absent, fit.frozen, runner.pending_deletions)
 
     def _print(self, result: Result, mode: _Mode) -> None:
         label = _label(result.table, result.outbox)

@@ -8,6 +8,7 @@ from typing import Any
 
 from consumer.copies.definition import KeptCopy
 from consumer.copies.phases import Found, Resync
+from outbox.diagnostics.judge.copies import FROZEN_REMEDY
 from outbox.text.counts import format_count
 from outbox.transport.copies import Differences
 
@@ -22,8 +23,13 @@ class Result:
     outcome: Resync | None = None
     samples: Found = field(default_factory=dict)
     absent: list[str] = field(default_factory=list)
+    frozen: list[str] = field(default_factory=list)
     pending_deletions: int = 0
     error: str | None = None
+
+    @property
+    def has_wrong_data(self) -> bool:
+        return bool(self.frozen or (self.outcome and self.outcome.differences.wrong))
 
     @property
     def deletions(self) -> int:
@@ -45,6 +51,7 @@ def result_json(result: Result) -> dict[str, Any]:
         "counts": counts,
         "keys": result.samples,
         "absent": result.absent,
+        "frozen": result.frozen,
         "is_searched_for_extra_rows": bool(outcome and not (outcome.outboxes or outcome.shared_with)),
     }
 
@@ -95,8 +102,11 @@ def _not_compared(result: Result, outcome: Resync) -> Iterator[str]:
         yield f"extra rows were not looked for, because several outboxes publish topic {result.copy.topic}: {names}"
     if outcome.shared_with:
         yield f"extra rows were not looked for, because the table also keeps {', '.join(outcome.shared_with)}"
-    if result.absent:
-        yield f"not compared, because the source publishes no field for them: {', '.join(result.absent)}"
+    if result.frozen:
+        yield f"outdated, because the source no longer publishes a field for them: {', '.join(result.frozen)}"
+        yield FROZEN_REMEDY
+    if own := [column for column in result.absent if column not in result.frozen]:
+        yield f"not compared, because the source publishes no field for them: {', '.join(own)}"
 
 
 def _rows(found: Differences, samples: Found, kind: str) -> str:

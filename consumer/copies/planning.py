@@ -24,8 +24,8 @@ STEP_SECONDS: Final = 0.5
 FEWEST_ROWS: Final = 100
 
 
-def fit_of(copy: KeptCopy, layout: Layout, source: Recording | None) -> Fit:
-    """Compare a copy with the description of its source."""
+def fit_of(copy: KeptCopy, layout: Layout, source: Recording | None, stored: State | None) -> Fit:
+    """Compare a copy with the description of its source, and with what it has copied so far."""
     if source is None:
         return Fit(layout.name, copy.type, fields=list(layout.copied))
     fields = [field for field in layout.copied if field in source.fields]
@@ -39,7 +39,18 @@ def fit_of(copy: KeptCopy, layout: Layout, source: Recording | None) -> Fit:
             f"it cannot store new rows, because its source publishes no field for {', '.join(required)}; such a column "
             "needs a default in the database (db_default in Django), or must allow NULL"
         )
-    return Fit(layout.name, copy.type, source, fields, list(absent), mismatch)
+    former = used_fields(stored) - set(fields)
+    if stored and stored.outcome:  # a worker of 0.8.0 may have stored the fit
+        former |= {field for field in stored.outcome.source.fields if field in layout.copied} - set(fields)
+    frozen = [_as_listed(field, column) for field, column in layout.copied.items() if field in former]
+    return Fit(layout.name, copy.type, source, fields, list(absent), mismatch, sorted(former), frozen)
+
+
+def used_fields(stored: State | None) -> set[str]:
+    """Return the fields that a copy has ever used."""
+    if stored is None or stored.fit.source is None:
+        return set()
+    return {*stored.fit.fields, *stored.fit.former}
 
 
 def _as_listed(field: str, column: Column) -> str:
@@ -104,7 +115,7 @@ def due_resync(state: State, layout: Layout, source: Recording, *, is_deploying:
         cause = "record-rows"
     elif source.epoch != last.source.epoch or source.changed > last.source.changed:
         cause = "restore"
-    elif last.differences.rejected and is_retry_due(state.compared_seconds, state.failing_seconds):
+    elif _needs_retry(state, last):
         cause = "retry"
     else:
         return None
@@ -112,6 +123,13 @@ def due_resync(state: State, layout: Layout, source: Recording, *, is_deploying:
     if last is None or last.pure_table != layout.oid or not _is_same_source(last, source):
         return resync
     return replace(resync, may_delete=is_repair, follows_migration=may_follow_migration(last, source))
+
+
+def _needs_retry(state: State, last: Resync) -> bool:
+    """Whether to try again to store a row, which a discarded dead letter or the last resync has left wrong."""
+    if state.has_discards:
+        return True
+    return bool(last.differences.rejected) and is_retry_due(state.compared_seconds, state.failing_seconds)
 
 
 def _is_same_source(last: Resync, source: Recording) -> bool:

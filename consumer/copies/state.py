@@ -19,7 +19,9 @@ from consumer.copies.definition import KeptCopy
 from consumer.copies.layout import Layout
 from consumer.copies.phases import Phase, Resync
 from consumer.copies.statements import bound_json, identifier, literal, query
+from consumer.ledger.retention import AWAITS_RESYNC
 from consumer.ledger.statements import Connection, ConsumerQueries, execute
+from outbox.postgres.schema import is_readable
 from outbox.transport.copies import Comparison, CopySummary, Progress
 from outbox.transport.redis.outboxes import Recording
 from outbox.transport.reports import LOST, LOST_APPLIED
@@ -40,7 +42,12 @@ _LEDGER_SCHEMAS: Final = """
 
 
 class Fit(msgspec.Struct, frozen=True):
-    """How a copy fits its source, as a worker or the command last found. See `CopySummary`."""
+    """How a copy fits its source, as a worker or the command last found. See `CopySummary`.
+
+    Attributes:
+        former: The fields that the copy once used, and no longer does. It includes those that the copy has left out,
+            because workers with other columns store their fits in turn during a deployment.
+    """
 
     table: str
     type: str
@@ -48,6 +55,8 @@ class Fit(msgspec.Struct, frozen=True):
     fields: list[str] = []
     absent: list[str] = []
     mismatch: str | None = None
+    former: list[str] = []
+    frozen: list[str] = []
 
 
 class State(msgspec.Struct, frozen=True):
@@ -61,6 +70,7 @@ class State(msgspec.Struct, frozen=True):
             ``failing_since``.
         crash_mark: None unless the table is unlogged. It then changes whenever PostgreSQL may have emptied the table.
         dead_letters: See `CopySummary`.
+        discarded_seconds: The time since the first dead letter was discarded after ``begun_at``, if one was.
     """
 
     consumer: str
@@ -79,6 +89,12 @@ class State(msgspec.Struct, frozen=True):
     begun_seconds: float = 0.0
     crash_mark: str | None = None
     dead_letters: int = 0
+    discarded_seconds: float | None = None
+
+    @property
+    def has_discards(self) -> bool:
+        """Whether a row may be wrong for good. A resync that began after the discard covers the row."""
+        return self.discarded_seconds is not None
 
     @property
     def may_be_emptied(self) -> bool:
@@ -105,7 +121,17 @@ class State(msgspec.Struct, frozen=True):
             dead_letters=self.dead_letters,
             may_be_emptied=self.may_be_emptied,
             awaits_deployment=self.awaits_deployment,
+            frozen=fit.frozen,
+            has_discards=self.has_discards,
+            idle_seconds=self._idle_seconds(),
         )
+
+    def _idle_seconds(self) -> float:
+        if self.fit.source is None:
+            return self.begun_seconds
+        if self.resync or self.discarded_seconds is None:
+            return 0.0
+        return min(self.discarded_seconds, self.compared_seconds)
 
     def _is_filled(self) -> bool:
         if self.outcome is None or (self.resync and self.resync.is_fill):
@@ -141,6 +167,8 @@ class State(msgspec.Struct, frozen=True):
             resync.is_stalled,
             resync.differences,
             self.begun_seconds,
+            may_delete=resync.may_delete,
+            is_abandoned=not self.is_claimed,
         )
 
 
@@ -179,12 +207,24 @@ class Keepers(NamedTuple):
 
 def list_copies(connection: Connection, schema: str) -> list[State]:
     """Return the state of every consumer's copies."""
-    [(states,)] = query(connection, f"SELECT {_states(schema, 'true')}")
+    has_history = is_readable(connection, schema, "failure_history")
+    [(states,)] = query(connection, f"SELECT {_states(schema, 'true', has_history=has_history)}")
     return msgspec.json.decode(states, type=list[State])
 
 
-def _states(schema: str, condition: str) -> str:
-    """Return a subquery for the JSON of a list of `State`."""
+def _states(schema: str, condition: str, *, has_history: bool) -> str:
+    """Return a subquery for the JSON of a list of `State`.
+
+    A discard writes ``failure_history`` in its own transaction, so no crash separates the two, and operators need no
+    right to change a copy's state. Its rows since ``begun_at`` are read by the primary key.
+
+    Args:
+        has_history: The role may read that table, which a worker can otherwise do without.
+    """
+    discarded_at = "NULL::timestamptz"
+    if has_history:
+        discarded_at = f"""(
+            SELECT min(acted_at) FROM {identifier(schema, "failure_history")} history WHERE {AWAITS_RESYNC})"""
     return f"""(
         WITH dead AS MATERIALIZED (
             SELECT consumer, topic, type, count(*) FROM {identifier(schema, "dead_letters")}
@@ -201,7 +241,8 @@ def _states(schema: str, condition: str) -> str:
                 (SELECT coalesce(sum(count), 0) FROM dead
                  WHERE (dead.consumer, dead.topic) = (copy.consumer, copy.topic)
                     AND (type IS NULL OR type IN (fit ->> 'type' || '.saved', fit ->> 'type' || '.deleted'))
-                ) AS dead_letters
+                ) AS dead_letters,
+                date_part('epoch', clock_timestamp() - {discarded_at}) AS discarded_seconds
             FROM {identifier(schema, "consumer_copies")} copy WHERE {condition}) state)"""
 
 
@@ -215,6 +256,8 @@ class Survey(NamedTuple):
 class Copies(ConsumerQueries):
     """The copies of one consumer. Statements use the primary key, unless they say otherwise."""
 
+    _has_history: bool | None = None  # read once, so that a survey stays one statement
+
     @property
     def _table(self) -> str:
         return identifier(self.schema, "consumer_copies")
@@ -223,18 +266,23 @@ class Copies(ConsumerQueries):
         condition = f"consumer = {literal(self.consumer)} AND topic = {literal(topic)}"
         return condition if outbox is None else f"{condition} AND outbox = {literal(outbox)}"
 
+    def _states(self, connection: Connection, condition: str) -> str:
+        if self._has_history is None:
+            self._has_history = is_readable(connection, self.schema, "failure_history")
+        return _states(self.schema, condition, has_history=self._has_history)
+
     # --- on the consumer's own connection, in autocommit mode ---
 
     def survey(self, connection: Connection, tables: Sequence[tuple[KeptCopy, str]]) -> Survey:
         """Read the states and the tables, which are given with their `Layout.name`, in one statement."""
         subqueries = [describing(copy, name) for copy, name in tables]
-        states = _states(self.schema, f"consumer = {literal(self.consumer)}")
+        states = self._states(connection, f"consumer = {literal(self.consumer)}")
         # The text repeats, so unlike the others this statement is worth preparing.
         [(found, *descriptions)] = execute(connection, f"SELECT {', '.join([states, *subqueries])}")
         return Survey(msgspec.json.decode(found, type=list[State]), descriptions)
 
     def states(self, connection: Connection, topic: str) -> list[State]:
-        [(states,)] = query(connection, f"SELECT {_states(self.schema, self._where(topic))}")
+        [(states,)] = query(connection, f"SELECT {self._states(connection, self._where(topic))}")
         return msgspec.json.decode(states, type=list[State])
 
     def state(self, connection: Connection, topic: str, outbox: str, fit: Fit) -> State:
@@ -258,10 +306,12 @@ class Copies(ConsumerQueries):
         return msgspec.json.decode(found, type=Unapplied)
 
     def store_fit(self, connection: Connection, topic: str, outbox: str, fit: Fit) -> None:
+        """Until the first resync, ``begun_at`` is the time of the first call."""
         statement = """
-            INSERT INTO {consumer_copies} (consumer, topic, outbox, fit)
-            VALUES (%(consumer)s, %(topic)s, %(outbox)s, %(fit)s)
-            ON CONFLICT (consumer, topic, outbox) DO UPDATE SET fit = excluded.fit
+            INSERT INTO {consumer_copies} AS copy (consumer, topic, outbox, fit, begun_at)
+            VALUES (%(consumer)s, %(topic)s, %(outbox)s, %(fit)s, clock_timestamp())
+            ON CONFLICT (consumer, topic, outbox) DO UPDATE
+            SET fit = excluded.fit, begun_at = coalesce(copy.begun_at, excluded.begun_at)
         """
         self._transact(connection, statement, topic=topic, outbox=outbox, fit=_encode(fit))
 

@@ -7,8 +7,11 @@ Invariants:
 * An event can be dead-lettered, purged from the ledger, redelivered and applied. That ledger row is retained while the
   dead letter exists, because requeuing it would otherwise apply the event again.
 * The row of a cancelled job is never purged: the job may be due in years, and its copy released then.
+* A kept copy is resynced after it has lost a dead letter, whether that has expired or was discarded.
 * Deletions are bounded and skip locked rows.
 """
+
+# ruff: noqa: S608 - only constant SQL fragments are interpolated; values are parameters
 
 from __future__ import annotations
 
@@ -17,6 +20,7 @@ import uuid
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from datetime import datetime
+from typing import LiteralString
 
 import psycopg
 from psycopg import sql
@@ -25,7 +29,15 @@ from consumer.ledger.statements import Connection, ConsumerQueries, execute, mil
 from outbox.postgres import isolation
 from outbox.postgres.partitioned_table import Partition
 from outbox.postgres.partitions import Partitions, covered_until
+from outbox.transport.reports import LOST, LOST_APPLIED
 
+#: A copy is right without the events that its source has lost.
+_IS_CHANGE: LiteralString = f"reason NOT IN ('{LOST}', '{LOST_APPLIED}')"
+#: Whether ``history``, a row of failure_history, is a discard that no resync of ``copy``, in consumer_copies, covers.
+AWAITS_RESYNC: LiteralString = f"""
+    (history.consumer, history.topic) = (copy.consumer, copy.topic) AND history.acted_at > copy.begun_at
+    AND action = 'discarded' AND {_IS_CHANGE}
+"""
 _DAY_MS = 86_400_000
 #: Pages of entity_versions scanned per cleanup call (128 MiB).
 _PAGES_PER_SCAN = 1 << 14
@@ -327,10 +339,11 @@ class RowCleanup(ConsumerQueries):
         return sum(delete(connection, before, limit) for delete in steps)
 
     def _delete_history(self, connection: Connection, before: datetime, limit: int) -> int:
-        statement = """
-            DELETE FROM {failure_history} WHERE ctid = ANY (ARRAY(
-                SELECT ctid FROM {failure_history} WHERE acted_at < %s ORDER BY acted_at LIMIT %s
-                FOR UPDATE SKIP LOCKED))
+        statement = f"""
+            DELETE FROM {{failure_history}} WHERE ctid = ANY (ARRAY(
+                SELECT ctid FROM {{failure_history}} history
+                WHERE acted_at < %s AND NOT EXISTS (SELECT FROM {{consumer_copies}} copy WHERE {AWAITS_RESYNC})
+                ORDER BY acted_at LIMIT %s FOR UPDATE SKIP LOCKED))
         """
         return self._run(connection, statement, (before, limit)).rowcount
 
@@ -402,15 +415,23 @@ class RowCleanup(ConsumerQueries):
         """Delete up to `limit` of this consumer's dead letters that are older than both `days` and `before`.
 
         `before` ensures that none expires before its ledger row (see `Retention.needed_since`). Scans
-        dead_letters_time, locks only the deleted rows, and skips locked ones.
+        dead_letters_time, and skips locked rows. A kept copy of their topics is filled again, as after `refill_copy`.
         """
-        statement = """
-            DELETE FROM {dead_letters} WHERE id = ANY (ARRAY(
-                SELECT id FROM {dead_letters}
-                WHERE consumer = %s AND created_at < least(%s, clock_timestamp() - make_interval(days => %s))
-                ORDER BY created_at LIMIT %s FOR UPDATE SKIP LOCKED))
+        statement = f"""
+            WITH expired AS (
+                DELETE FROM {{dead_letters}} WHERE id = ANY (ARRAY(
+                    SELECT id FROM {{dead_letters}}
+                    WHERE consumer = %s AND created_at < least(%s, clock_timestamp() - make_interval(days => %s))
+                    ORDER BY created_at LIMIT %s FOR UPDATE SKIP LOCKED))
+                RETURNING consumer, topic, reason
+            ), refilled AS (
+                UPDATE {{consumer_copies}} SET complete = ARRAY[]::text[]
+                WHERE (consumer, topic) IN (SELECT consumer, topic FROM expired WHERE {_IS_CHANGE})
+            )
+            SELECT count(*) FROM expired
         """
-        return self._run(connection, statement, (self.consumer, before, days, limit)).rowcount
+        [(deleted,)] = self._run(connection, statement, (self.consumer, before, days, limit))
+        return int(deleted)
 
 
 def _now_ms(connection: Connection) -> int:

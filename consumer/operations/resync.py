@@ -103,7 +103,7 @@ class Resyncer:
         Raises:
             SettingsError: The copy does not fit its source, or see `require_own_table`.
         """
-        layout, fit = self.fit(copy, source)
+        layout, fit = self.fit(copy, outbox, source)
         if fit.mismatch:
             raise SettingsError(f"cannot keep the copy {fit.table}: {fit.mismatch}")
         if not is_check:
@@ -153,10 +153,11 @@ class Resyncer:
                 "`consumer forget` with its name"
             )
 
-    def fit(self, copy: KeptCopy, source: Recording) -> tuple[Layout, Fit]:
-        [description] = self._query(self._copies.survey, [(copy, self.tables[copy])]).descriptions
+    def fit(self, copy: KeptCopy, outbox: str, source: Recording) -> tuple[Layout, Fit]:
+        states, [description] = self._query(self._copies.survey, [(copy, self.tables[copy])])
+        stored = next((state for state in states if (state.topic, state.outbox) == (copy.topic, outbox)), None)
         layout = parse_layout(copy, description)
-        return layout, fit_of(copy, layout, source)
+        return layout, fit_of(copy, layout, source, stored)
 
     def cascading_tables(self, copy: KeptCopy) -> list[str]:
         return self._query(cascading_tables, self.tables[copy])

@@ -17,7 +17,7 @@ from consumer.copies.catalog import cascading_tables, check_copies, parse_layout
 from consumer.copies.definition import KeptCopy
 from consumer.copies.layout import Layout
 from consumer.copies.phases import Phase, Resync
-from consumer.copies.planning import can_learn_identity, due_resync, fit_of, resumed
+from consumer.copies.planning import can_learn_identity, due_resync, fit_of, resumed, used_fields
 from consumer.copies.resync import Runner, Superseded
 from consumer.copies.site import Site
 from consumer.copies.state import Copies, Fit, State
@@ -114,14 +114,14 @@ class CopyKeeper:
         for outbox in stored.keys() - sources.keys():
             self._query(self._copies.delete, copy.topic, outbox)
         for outbox, source in sources.items():
+            state = stored.get(outbox)
             layout = None
             try:
                 layout = parse_layout(copy, description)
-                fit = fit_of(copy, layout, source)
+                fit = fit_of(copy, layout, source, state)
             except SettingsError as error:
-                fit = Fit(name, copy.type, source, mismatch=str(error))
-            state = stored.get(outbox)
-            if state is None or state.fit != fit:
+                fit = Fit(name, copy.type, source, mismatch=str(error), former=sorted(used_fields(state)))
+            if state is None or state.fit != fit or not state.begun_seconds:  # 0.8.0 sets that only with a resync
                 self._query(self._copies.store_fit, copy.topic, outbox, fit)
                 self._log_fit(fit)
                 state = self._query(self._copies.state, copy.topic, outbox, fit)
@@ -158,7 +158,7 @@ class CopyKeeper:
         extra = {"action": "resync_begun", "topic": copy.topic, "cause": resync.cause}
         cause = "restore or migration" if resync.cause == "restore" else resync.cause
         _log.info("comparing the copy %s with its source (%s)", copy.table, cause, extra=extra)
-        return replace(state, resync=resync, is_claimed=True, begun_seconds=0.0)
+        return replace(state, resync=resync, is_claimed=True, begun_seconds=0.0, discarded_seconds=None)
 
     # --- steps ---
 
@@ -204,6 +204,9 @@ class CopyKeeper:
     def _log_fit(self, fit: Fit) -> None:
         if fit.mismatch:
             _log.error("cannot keep the copy %s: %s", fit.table, fit.mismatch, extra={"action": "copy_unfit"})
+        elif fit.frozen:
+            text = "cannot keep the copy %s: its source no longer publishes a field for %s"
+            _log.error(text, fit.table, ", ".join(fit.frozen), extra={"action": "copy_unfit"})
         elif fit.absent:
             _log.warning(
                 "the source of the copy %s publishes no field for these columns, which keep their values: %s. Ask the "

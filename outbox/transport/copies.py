@@ -8,8 +8,8 @@ from typing import Annotated, Literal
 from msgspec import Meta
 
 #: Why a resync runs: the copy is new or has gained a column; `consumer resync`; `outbox record-rows`; the source's
-#: database was restored, failed over or migrated; or the previous resync could not store a row. Version 0.7.0 cannot
-#: decode a state or report with any other value.
+#: database was restored, failed over or migrated; or the previous resync could not store a row, or a dead letter was
+#: discarded. Versions up to 0.8.0 cannot decode a state or report with any other value.
 Cause = Literal["fill", "command", "record-rows", "restore", "retry"]
 
 
@@ -85,6 +85,8 @@ class Progress:
         is_stalled: No relay answers, the relay refuses, or a statement keeps failing. `delay` says which.
         differences: So far.
         seconds: The time since it began.
+        may_delete: It will delete the extra rows that an earlier resync has kept.
+        is_abandoned: No process has advanced it recently.
     """
 
     cause: Cause
@@ -94,6 +96,8 @@ class Progress:
     is_stalled: bool = False
     differences: Differences = Differences()
     seconds: float = 0.0
+    may_delete: bool = False
+    is_abandoned: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -112,6 +116,9 @@ class CopySummary:
             lost do not count, because the copy is right without them.
         may_be_emptied: Since the last resync, PostgreSQL may have crashed or failed over while the table was unlogged.
         awaits_deployment: It was filled beside workers that do not keep it, and is filled again after they stop.
+        frozen: Those of `absent` that it used to copy. Their values no longer follow the source.
+        has_discards: A dead letter was discarded since its last resync began.
+        idle_seconds: For how long no resync has begun, although it is not described or `has_discards`. Otherwise 0.
     """
 
     table: str
@@ -129,3 +136,6 @@ class CopySummary:
     dead_letters: int = 0
     may_be_emptied: bool = False
     awaits_deployment: bool = False
+    frozen: list[str] = field(default_factory=list)
+    has_discards: bool = False
+    idle_seconds: float = 0.0

@@ -12,6 +12,7 @@ from consumer.cli import app
 from outbox.retry import Stop
 from tests.support import cached_cli, loop_clock
 from tests.support.copies import copying
+from tests.support.waiting import eventually
 
 pytestmark = pytest.mark.long
 
@@ -75,6 +76,16 @@ def test_rejected_row_is_named(services, resync, relay):
 def test_column_without_a_field_is_named(resync, relay):
     result = resync("--yes", consumer=copying(columns=["cents", "title AS name"]))
     assert "not compared, because the source publishes no field for them: title AS name" in result.stdout
+
+
+def test_column_that_is_no_longer_published_fails_the_check_unlike_an_own_column(services, resync, relay):
+    services.store.execute("ALTER TABLE prices ADD note text")
+    resync("--yes")
+    assert resync("--check").exit_code == 0
+    services.catalog.record(columns=["cents"])
+    [result] = eventually(lambda: [each for each in json.loads(resync("--check", "--json").stdout) if each["frozen"]])
+    assert (result["frozen"], result["absent"]) == (["name"], ["name", "note"])
+    assert [resync(option).exit_code for option in ("--check", "--yes", "--check")] == [3, 3, 3]
 
 
 def test_nothing_is_changed_without_confirmation(services, resync, relay):

@@ -358,3 +358,21 @@ def test_resync_in_progress_writes_nothing_once_the_source_has_another_key(servi
 
     services.until(has_ended)
     assert services.store.value("SELECT count(*) FROM prices") == 0
+
+
+@pytest.mark.parametrize("is_from_0_8_0", [False, True])
+def test_copy_that_no_relay_describes_becomes_an_error(services, is_from_0_8_0):
+    def levels():
+        return [problem.level for problem in copy_problems(ConsumerStatus("store", [], copies=services.summaries()))]
+
+    services.create()
+    services.worker().run_once()
+    if is_from_0_8_0:
+        services.store.execute("UPDATE consumer_copies SET begun_at = NULL")
+    services.run_for(30, 10)
+    assert levels() == ["warning"]
+    services.store.execute("UPDATE consumer_copies SET begun_at = begun_at - interval '2 minutes'")
+    assert levels() == ["error"]
+    services.relay()
+    services.until_compared()
+    assert levels() == []

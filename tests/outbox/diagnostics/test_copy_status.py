@@ -11,10 +11,11 @@ from consumer.extension import stored_consumers
 from consumer.operations.doctor import examine
 from outbox.cli import app as outbox_app
 from outbox.cli.status_text import copy_lines
+from outbox.diagnostics.judge.copies import copy_problems
 from outbox.metrics.gauges import Gauges, _relay_gauges
 from outbox.transport.copies import Progress
 from outbox.transport.reports import _parse
-from tests.outbox.diagnostics.sites import NAME, NOW, TOPIC, kept_copy, overview, report, reporting
+from tests.outbox.diagnostics.sites import NAME, NOW, PAUSED_AT, TOPIC, kept_copy, overview, report, reporting
 from tests.support import cached_cli
 from tests.support.copies import Services, copying
 
@@ -42,6 +43,13 @@ def test_line_of_a_copy(copy, state):
 def test_control_characters_are_escaped():
     [line] = copy_lines(report(copies=[kept_copy(table="a\x1b[31m\n")]))
     assert line.isprintable()
+
+
+@pytest.mark.parametrize(("is_abandoned", "levels"), [(True, ["error"]), (False, [])])
+def test_paused_consumers_resync_is_an_error_unless_the_command_runs_it(is_abandoned, levels):
+    copy = kept_copy(progress=Progress("command", is_abandoned=is_abandoned))
+    consumer = report(paused_at=PAUSED_AT, is_local=True, copies=[copy])
+    assert [problem.level for problem in copy_problems(consumer)] == levels
 
 
 def test_gauges():

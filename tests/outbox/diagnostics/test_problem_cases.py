@@ -106,6 +106,11 @@ def copying(**fields):
     return reporting(copies=[kept_copy(**fields)])
 
 
+def stopped_copying(seconds, **fields):
+    """Return a producer whose consumer's last worker has stopped this long ago."""
+    return producer(workers=0, consumer={"reported_seconds": seconds, "copies": [kept_copy(**fields)]})
+
+
 def copying_elsewhere(**redis):
     """Return a producer whose consumer also keeps a copy of the topic ``clicks``, which does not fit."""
     consumer = {"topics": [TOPIC, "clicks"], "copies": [kept_copy("clicks", mismatch="another key")]}
@@ -246,9 +251,26 @@ CASES = {
         "stalled": (copying(progress=Progress("fill", is_stalled=True)), "error"),
         "rejected rows": (copying(found={"rejected": 1}), "error"),
         "not described": (copying(is_described=False), "warning"),
-        "kept rows": (copying(found={"kept": 1}), "warning"),
-        "undone rows": (copying(found={"undone": 1}), "warning"),
-        "dead letter": (copying(dead_letters=1), "warning"),
+        "never described": (copying(is_described=False, idle_seconds=120), "error"),
+        "kept rows": (copying(found={"kept": 1}), "error"),
+        "kept rows, and a resync that keeps them": (copying(found={"kept": 1}, progress=Progress("retry")), "error"),
+        "kept rows, and a resync that deletes them": (
+            copying(found={"kept": 1}, progress=Progress("command", may_delete=True)),
+            "warning",
+        ),
+        "kept rows during a deployment": (copying(found={"kept": 1}, awaits_deployment=True), "warning"),
+        "undone rows": (copying(found={"undone": 1}), "error"),
+        "dead letter": (copying(dead_letters=1), "error"),
+        "discard": (copying(has_discards=True, idle_seconds=119), "warning"),
+        "discard that no resync follows": (copying(has_discards=True, idle_seconds=120), "error"),
+        "discard without a worker": (stopped_copying(61, has_discards=True), "error"),
+        "resync": (copying(progress=Progress("restore", seconds=900)), None),
+        "resync during a restart": (stopped_copying(30, progress=Progress("restore", is_abandoned=True)), None),
+        "resync without a worker": (stopped_copying(61, progress=Progress("restore")), "error"),
+        "equal without a worker": (stopped_copying(61), None),
+        "emptied without a worker": (stopped_copying(61, may_be_emptied=True), "error"),
+        "deployment without a worker": (stopped_copying(61, awaits_deployment=True), "error"),
+        "field that is no longer published": (copying(absent=["cents"], frozen=["cents"]), "error"),
         "shared table": (copying(last=replace(kept_copy().last, shared_with=["topic a of consumer b"])), "warning"),
         "emptied": (copying(may_be_emptied=True), "warning"),
         "deployment": (copying(awaits_deployment=True), "warning"),
