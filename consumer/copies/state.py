@@ -150,6 +150,7 @@ class State(msgspec.Struct, frozen=True):
             is_fill=last.is_fill,
             shared_with=last.shared_with,
             changed=last.source.changed,
+            follows_change=last.cause == "restore" and last.source.is_stale,
         )
 
     def _progress(self) -> Progress | None:

@@ -51,6 +51,7 @@ class Comparison:
         is_fill: The copy was new or had gained a column, so its missing and different rows were not wrong.
         shared_with: The copies of other topics in the same table. Extra rows were then not looked for either.
         changed: The `Recording.changed` with which it began. A worker of 0.7.0 reports 0.
+        follows_change: It was caused by a change of the source's rows that has no events, such as a dropped partition.
     """
 
     cause: Cause
@@ -60,6 +61,7 @@ class Comparison:
     is_fill: bool = False
     shared_with: list[str] = field(default_factory=list)
     changed: int = 0
+    follows_change: bool = False
 
     @property
     def wrong_rows(self) -> dict[str, int]:

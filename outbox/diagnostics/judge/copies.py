@@ -202,8 +202,10 @@ def _wrong_rows(copy: CopySummary, consumer: ConsumerStatus, subject: str) -> It
             "Drop the trigger, or leave the column that it sets out of keep_copy(columns=[…]). Then run "
             "`consumer resync MODULE:NAME`." + where,
         )
-    if copy.last.shared_with:  # no row is known to be wrong, because the topics' keys may be distinct
-        yield warning(
+    if copy.last.shared_with:
+        # Distinct keys keep such a table right, until the source removes rows without events.
+        report = error if copy.last.follows_change else warning
+        yield report(
             "copy-unsynced",
             f"{subject} shares its table with {', '.join(copy.last.shared_with)}, so rows with equal keys overwrite "
             "each other, and extra rows are not found",

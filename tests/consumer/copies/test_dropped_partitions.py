@@ -3,8 +3,10 @@
 import pytest
 
 from consumer.copies.phases import Phase
+from outbox.diagnostics.judge.copies import copy_problems
 from outbox.operations import new_epoch
 from outbox.transport.copies import Differences
+from outbox.transport.reports import ConsumerStatus
 from tests.support import loop_clock
 
 pytestmark = pytest.mark.long
@@ -95,6 +97,18 @@ def test_table_that_was_replaced_keeps_every_row(services):
     services.run_for(30, 5)
     services.worker()
     assert until_covered(services) == Differences(missing=2, kept=1)
+
+
+def test_shared_table_keeps_every_row_and_is_an_error(services):
+    services.start()
+    services.store.execute("""
+        INSERT INTO consumer_copies (consumer, topic, outbox, fit)
+        SELECT 'outlet', 'offers', '', fit FROM consumer_copies
+    """)
+    assert migrate(services, "DROP TABLE first") == Differences()
+    assert ids(services) == [1, 2, 3]
+    [problem] = copy_problems(ConsumerStatus("store", [], copies=services.summaries()))
+    assert problem.level == "error"
 
 
 def test_upkeep_deletes_nothing_and_the_row_that_it_finds_survives_a_later_drop(services):

@@ -272,6 +272,10 @@ CASES = {
         "deployment without a worker": (stopped_copying(61, awaits_deployment=True), "error"),
         "field that is no longer published": (copying(absent=["cents"], frozen=["cents"]), "error"),
         "shared table": (copying(last=replace(kept_copy().last, shared_with=["topic a of consumer b"])), "warning"),
+        "shared table after a migration": (
+            copying(last=replace(kept_copy().last, shared_with=["topic a of consumer b"], follows_change=True)),
+            "error",
+        ),
         "emptied": (copying(may_be_emptied=True), "warning"),
         "deployment": (copying(awaits_deployment=True), "warning"),
         "fill waits long": (
