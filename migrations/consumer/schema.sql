@@ -298,7 +298,7 @@ CREATE TABLE consumer_copies (
     complete      text[]  NOT NULL DEFAULT '{}',  -- the columns that need no filling
     floor         bigint  NOT NULL DEFAULT 0,     -- a snapshot has superseded the events with lower versions
     resync        jsonb,             -- the resync in progress
-    begun_at      timestamptz,       -- when that resync chose its snapshot
+    begun_at      timestamptz,       -- when the latest resync chose its snapshot, or else when the row was inserted
     claimed_until timestamptz,       -- when another process may take it over
     outcome       jsonb,             -- of the last resync that finished
     compared_at   timestamptz,       -- when it finished
