@@ -24,6 +24,7 @@ from outbox.errors import InvalidEvent
 from outbox.inserts import DRIVERS, InsertRow, insert, insert_expression, insert_parameters
 from outbox.loggers import Logger
 from outbox.postgres import drivers
+from outbox.postgres.binding import async_binding_cursor, binding_cursor, next_cursor_binding
 from outbox.postgres.discarded import warn_if_discarded
 from outbox.postgres.drivers import connection_of, interceptors
 from outbox.postgres.schema import MissingTablesTranslator
@@ -99,7 +100,7 @@ class Writer:
         intercepted = interceptors and _intercept(session, connection, events, rows)
         if isinstance(connection, psycopg.Connection):
             with self._writing():
-                connection.execute(*self._insert(rows, "psycopg"))
+                binding_cursor(connection).execute(*self._insert(rows, "psycopg"))
         elif not drivers.is_postgresql(connection):
             if not (intercepted or (drivers.is_sqlite(connection) and running_test())):
                 raise drivers.other_database_error(session, connection, "record")
@@ -124,7 +125,7 @@ class Writer:
             _intercept(session, connection, events, rows)
         with self._writing():
             if isinstance(connection, psycopg.AsyncConnection):
-                await connection.execute(*self._insert(rows, "psycopg"))
+                await async_binding_cursor(connection).execute(*self._insert(rows, "psycopg"))
             else:
                 statement, parameters = self._insert(rows, "asyncpg")
                 await connection.execute(statement, *parameters)
@@ -132,7 +133,8 @@ class Writer:
     def _insert_with_sqlalchemy(self, connection: Connection, rows: list[InsertRow]) -> None:
         driver = connection.dialect.driver
         schema_map = connection.get_execution_options().get("schema_translate_map")
-        with self._writing(schema_map and schema_map.get(self.schema)):
+        translated_schema = schema_map and schema_map.get(self.schema)
+        with self._writing(translated_schema), next_cursor_binding(connection.connection.driver_connection):
             if driver in DRIVERS and not schema_map:  # compiling an expression costs more than the insert itself
                 connection.exec_driver_sql(*self._insert(rows, driver))
             else:

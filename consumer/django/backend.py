@@ -44,6 +44,7 @@ class TaskBackend(BaseTaskBackend):
     def enqueue(self, task: Task[Any, Any], args: Any, kwargs: Any) -> TaskResult[Any, Any]:
         # Tasks may be declared before the models are loaded.
         from consumer.django.models import TaskCall
+        from consumer.django.new_calls import insert_call
         from consumer.django.results import declared_task, task_result
 
         self.validate_task(task)
@@ -72,7 +73,7 @@ class TaskBackend(BaseTaskBackend):
             except SchemaError as error:
                 error.add_note("In a Django project, run: manage.py migrate")
                 raise
-            call.save(using=connection.alias, force_insert=True)
+            insert_call(connection, call)
         result = task_result(task, call, [])
         signals.task_enqueued.send(type(self), task_result=result)
         return result

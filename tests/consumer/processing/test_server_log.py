@@ -1,5 +1,6 @@
 """What a failed statement leaves in PostgreSQL's log, which by default has its text but not its bound parameters."""
 
+import asyncio
 import re
 import subprocess
 import sys
@@ -8,15 +9,17 @@ from contextlib import suppress
 
 import psycopg
 import pytest
+import sqlalchemy as sa
+from sqlalchemy.ext.asyncio import create_async_engine
 
 from consumer import Consumer, Execute, Order, Reject
-from outbox import Event, record
+from outbox import Event, record, record_async
 from outbox.errors import OutboxError
 from outbox.postgres import schema
 from tests.consumer.processing.application import ASYNC_DRIVERS, SYNC_DRIVERS, Application, processor
 from tests.support.bank import ADD_NOTE, Bank, delivery
 from tests.support.django_project import DjangoProject
-from tests.support.drivers import EVERY_KIND, django_connection, run_on
+from tests.support.drivers import EVERY_KIND, dialect, django_connection, run_on
 from tests.support.waiting import eventually
 
 pytestmark = pytest.mark.long
@@ -24,8 +27,9 @@ pytestmark = pytest.mark.long
 SECRET = "S3cr3t-S3cr3t"
 _JSON = f'"{SECRET}"'.encode()
 #: The forms in which the drivers and the ledger write that payload as a literal.
-_FORMS = (SECRET, _JSON.hex(), b64encode(_JSON).decode())
+_FORMS = (SECRET, SECRET.encode().hex(), b64encode(_JSON).decode())
 _REFUSAL = "refused by the test"
+_PREPARED = "SELECT count(*) FROM pg_prepared_statements WHERE statement LIKE %s"
 
 
 class Site:
@@ -101,7 +105,7 @@ def test_returned_statement_keeps_its_parameters_out_of_the_server_log(site):
         assert not site.has_logged_secret()
 
 
-def test_recorded_events_reach_the_server_log_only_if_the_client_binds(site):
+def test_recorded_events_reach_the_server_log_only_with_psycopg2(site):
     async def scenario(doing):
         with pytest.raises(Exception, match=_REFUSAL):
             await doing.record(Event(topic="bank", type="e", payload=SECRET))
@@ -109,7 +113,7 @@ def test_recorded_events_reach_the_server_log_only_if_the_client_binds(site):
     site.refuse("outbox")
     for kind in EVERY_KIND:
         run_on(kind, site.url, scenario)
-        assert site.has_logged_secret() == kind.endswith(("psycopg2", "django")), kind
+        assert site.has_logged_secret() == kind.endswith("psycopg2"), kind
 
     options = {"host": "127.0.0.1", "port": site.port, "user": "postgres", "server_side_binding": True}
     with django_connection("postgresql", "postgres", options) as connection:
@@ -117,6 +121,57 @@ def test_recorded_events_reach_the_server_log_only_if_the_client_binds(site):
         with pytest.raises(psycopg.errors.RaiseException):
             record(connection, Event(topic="bank", type="e", payload=SECRET))
     assert not site.has_logged_secret()
+
+
+def _record_with_client_cursors(url, event):
+    """Return a function for each way to configure them. It records the event, and counts the prepared INSERTs."""
+    options = {"cursor_factory": psycopg.ClientCursor, "prepare_threshold": 0}
+    async_options = {**options, "cursor_factory": psycopg.AsyncClientCursor}
+
+    def direct():
+        with psycopg.connect(url, **options) as connection:
+            record(connection, event)
+            return connection.execute(_PREPARED, ["%INSERT%"]).fetchone()[0]
+
+    def alchemy(**execution_options):
+        engine = sa.create_engine(dialect(url), connect_args=options, poolclass=sa.NullPool)
+        with engine.execution_options(**execution_options).begin() as connection:
+            return in_alchemy(connection)
+
+    def in_alchemy(connection):
+        record(connection, event)
+        connection.exec_driver_sql("SET application_name = %s", ("only a client can bind this",))
+        return connection.exec_driver_sql(_PREPARED, ("%INSERT%",)).scalar()
+
+    async def async_direct():
+        async with await psycopg.AsyncConnection.connect(url, **async_options) as connection:
+            await record_async(connection, event)
+            return (await (await connection.execute(_PREPARED, ["%INSERT%"])).fetchone())[0]
+
+    async def async_alchemy():
+        engine = create_async_engine(dialect(url), connect_args=async_options, poolclass=sa.NullPool)
+        async with engine.begin() as connection:
+            return await connection.run_sync(in_alchemy)
+
+    return [
+        direct,
+        alchemy,
+        lambda: alchemy(schema_translate_map={"public": "public"}),
+        lambda: asyncio.run(async_direct()),
+        lambda: asyncio.run(async_alchemy()),
+    ]
+
+
+def test_client_cursors_neither_log_nor_prepare_an_event(site):
+    """A prepared statement would fail behind a pooler."""
+    routes = _record_with_client_cursors(site.url, Event(topic="bank", type="e", payload=SECRET))
+    assert [route() for route in routes] == [0] * len(routes)
+    assert site.execute("SELECT count(*) FROM outbox").fetchone() == (len(routes),)
+    site.refuse("outbox")
+    for route in routes:
+        with pytest.raises(Exception, match=_REFUSAL):
+            route()
+        assert not site.has_logged_secret(), route
 
 
 def test_rows_of_a_recorded_table_stay_out_of_the_server_log(site):
@@ -142,3 +197,57 @@ def test_return_value_of_a_task_stays_out_of_the_server_log(site, tmp_path, redi
         project.start("outbox_worker")
         project.shell("from shop.work import look_up; look_up.enqueue()")
         assert not site.has_logged_secret()
+
+
+_TASKS = f"""
+@task
+def mail(token): pass
+
+@task
+def forward(): mail.enqueue({SECRET[:3]!r} + {SECRET[3:]!r})
+"""
+
+
+@pytest.mark.parametrize("table", ["outbox", "outbox_consumer_taskcall"])
+def test_arguments_of_a_task_stay_out_of_the_server_log(site, tmp_path, redis_url, prefix, table):
+    with DjangoProject(tmp_path, site.url, redis_url, prefix) as project:
+        project.module("work", _TASKS)
+        project.manage("migrate")
+        project.shell("from shop.work import forward; forward.enqueue()")
+        site.refuse(table, "NEW::text ~ 'work.mail'")
+        project.shell(f"""
+            from contextlib import suppress
+            from shop.work import mail
+            with suppress(Exception):
+                mail.enqueue({SECRET!r})
+        """)
+        assert not site.has_logged_secret()
+        project.start("outbox_worker")
+        assert not site.has_logged_secret(), "in another task's transaction"
+
+
+def test_django_observes_the_insert_of_a_call(site, tmp_path, redis_url, prefix):
+    """The wrapper runs a statement of its own, and adds one with a parameter, as django-pghistory does."""
+    with DjangoProject(tmp_path, site.url, redis_url, prefix) as project:
+        project.module("work", _TASKS)
+        project.manage("migrate")
+        project.shell("""
+            from django.db import connection, transaction
+            from django.test.utils import CaptureQueriesContext
+            from shop.work import mail
+
+            seen = []
+
+            def prepend(execute, sql, params, many, context):
+                seen.append(sql)
+                execute("SET LOCAL lock_timeout = %s", [1000], many, context)
+                return execute("SET LOCAL application_name = %s; " + sql, ["shop", *params], many, context)
+
+            with transaction.atomic(), CaptureQueriesContext(connection) as queries:
+                with connection.execute_wrapper(prepend):
+                    mail.enqueue("a")
+            assert len(seen) == len(queries) == 1
+            assert "outbox_consumer_taskcall" in queries[0]["sql"]
+        """)
+        stored = site.execute("SELECT arguments FROM outbox_consumer_taskcall").fetchall()
+        assert stored == [('{"args": ["a"], "kwargs": {}}',)]
