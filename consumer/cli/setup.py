@@ -10,7 +10,7 @@ import typer
 from consumer.cli.options import Schema
 from consumer.ledger.roles import ROLES
 from consumer.settings import ConsumerSettings
-from outbox.cli.commands import Json, KeepRoles, Prefix, RevokeRoles, run_migrate, warn_of_unknown_variables
+from outbox.cli.commands import Json, KeepRoles, RevokeRoles, RolePrefix, run_migrate, warn_of_unknown_variables
 from outbox.cli.options import consumer_schema_name
 from outbox.postgres.roles import script
 from outbox.settings import RelaySettings
@@ -33,8 +33,10 @@ def migrate(
     run_migrate("consumer", ROLES, schema, sql, as_json, keep or (), revoke or ())
 
 
-def roles(schema: Schema = None, prefix: Prefix = "outbox", keep: KeepRoles = None, revoke: RevokeRoles = None) -> None:
+def roles(schema: Schema = None, prefix: RolePrefix = None, keep: KeepRoles = None, revoke: RevokeRoles = None) -> None:
     """Print SQL that creates least-privilege consumer, operator and monitor roles. Run it in psql as a superuser.
+
+    Without --prefix, the script fails if one of its roles has privileges in another database of the server.
 
     The script also revokes the access that default privileges gave to roles without a login.
 

@@ -71,8 +71,6 @@ ROLES: Final[Mapping[str, Role]] = {
         owns="processed_messages",
     ),
     "relay": Role("reads the ledger's retention", {"consumer_retention": "SELECT"}),
-    "operator": Role(
-        "requeues and discards dead letters, cancels jobs", merge_privileges(_READING, _OPERATING), sees_sessions=True
-    ),
-    "monitor": Role("has read-only access, including payloads", _READING, sees_sessions=True),
+    "operator": Role("requeues and discards dead letters, cancels jobs", merge_privileges(_READING, _OPERATING)),
+    "monitor": Role("has read-only access, including payloads", _READING),
 }

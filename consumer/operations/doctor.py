@@ -45,6 +45,7 @@ from outbox.doctor.redis_checks import (
     query_servers,
     stream_unusable,
 )
+from outbox.doctor.role_checks import check_roles
 from outbox.doctor.search_path import has_schema, search_path_finding
 from outbox.errors import DatabaseUnavailable, SettingsError, StreamUnusable, TransportError
 from outbox.postgres import poolers
@@ -86,7 +87,7 @@ def examine(
                 and facts.transactions
                 and examination.add(check_functions(connection, "consumer", facts.in_recovery))
             ):
-                examination.add(transactions(connection, facts, limits))
+                examination.add(transactions(connection, limits))
                 examination.add(_prepared(connection, settings))
                 examination.add(_search_path(connection, settings, None if hosted else consumer.database))
                 findings = tables(connection, "consumer", settings.schema_name, CONSUMING, MAINTENANCE)
@@ -190,6 +191,7 @@ def _ledger(connection: Connection, consumer: Consumer, settings: ConsumerSettin
     )
     yield check_partition_privileges(connection, ledger.schema, "processed_messages")
     yield from check_grants(connection, "consumer", ledger.schema, ROLES)
+    yield from check_roles(connection, "consumer", ROLES)
     yield from check_publications(connection, ledger.schema, "processed_messages")
     with read_only_transaction(connection):
         ahead = ledger.partitions.seconds_ahead(connection)

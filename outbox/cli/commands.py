@@ -78,7 +78,10 @@ Json = Annotated[bool, typer.Option("--json", help="Print JSON instead.")]
 AsJson = Annotated[bool, typer.Option("--json", help="Print a JSON list instead.")]
 Strict = Annotated[bool, typer.Option("--strict", help="Exit code 3 when there are warnings and no errors.")]
 Everything = Annotated[bool, typer.Option("--all", help="Also print the checks that passed.")]
-Prefix = Annotated[str, typer.Option("--prefix", help="Prefix for role or user names, which are server-wide.")]
+Prefix = Annotated[str, typer.Option("--prefix", help="Prefix for user names, which are server-wide.")]
+RolePrefix = Annotated[
+    str | None, typer.Option("--prefix", help="Prefix for role names, which are server-wide. Default: `outbox`.")
+]
 KeepRoles = Annotated[
     list[str] | None,
     typer.Option(

@@ -9,7 +9,7 @@ from typing import Annotated
 import typer
 
 from outbox.cli import completion
-from outbox.cli.commands import Json, KeepRoles, Prefix, RevokeRoles, run_migrate, warn_of_unknown_variables
+from outbox.cli.commands import Json, KeepRoles, Prefix, RevokeRoles, RolePrefix, run_migrate, warn_of_unknown_variables
 from outbox.cli.options import Schema, outbox_schema_name
 from outbox.envelope import check_topic
 
@@ -38,8 +38,10 @@ def migrate(
     run_migrate("outbox", ROLES, schema, sql, as_json, keep or (), revoke or ())
 
 
-def roles(schema: Schema = None, prefix: Prefix = "outbox", keep: KeepRoles = None, revoke: RevokeRoles = None) -> None:
+def roles(schema: Schema = None, prefix: RolePrefix = None, keep: KeepRoles = None, revoke: RevokeRoles = None) -> None:
     """Print SQL that creates least-privilege roles: writer, relay, operator, monitor. Run it in psql as a superuser.
+
+    Without --prefix, the script fails if one of its roles has privileges in another database of the server.
 
     The script also revokes the access that default privileges gave to roles without a login.
 

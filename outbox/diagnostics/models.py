@@ -290,7 +290,7 @@ class Overview:
         status: The status. Only `detailed_overview` includes replay streams.
         failures: Counts of dead letters and waiting events.
         table_bytes: Table sizes, including indexes and partitions.
-        oldest_transaction_seconds: Age of the database's oldest open transaction visible to this role.
+        oldest_transaction_seconds: A lower bound of the age of the database's oldest open transaction.
         sealed: Events per stream sealed after the batches given in `since`.
         facts: What `status` was judged from, for the problems that need more than it has.
     """

@@ -94,8 +94,9 @@ def site_overview(settings: RelaySettings, consumer_schema: str, seconds: float,
 
 
 def _overview(site: Site, facts: Facts) -> Overview:
+    outbox_schema = site.store.schema if site.store else None
     with site.timeout():
-        ages = [transaction.seconds for transaction in open_transactions(site.connection)]
+        ages = [transaction.seconds for transaction in open_transactions(site.connection, outbox_schema)]
         ages += [age for _, _, age in prepared_transactions(site.connection)]
     return Overview(judge_status(facts), judge_failure_counts(facts), {}, max(ages, default=0.0), facts=facts)
 

@@ -33,7 +33,7 @@ def examine_consumer_database(settings: RelaySettings, consumer_schema: str) -> 
         if facts is not None:
             examination.add(database(facts))
         if facts is not None and facts.transactions:
-            examination.add(transactions(connection, facts, limits))
+            examination.add(transactions(connection, limits))
             examination.add(tables(connection, "consumer", consumer_schema, {"consumer_schema_version": "SELECT"}))
     with open_transport(settings) as router:
         servers = query_servers(examination, router)

@@ -92,21 +92,13 @@ def _fsync(facts: DatabaseFacts) -> Finding:
     return ok("database-fsync", "Neon's storage makes commits durable without fsync")
 
 
-def transactions(connection: Connection, facts: DatabaseFacts, limits: Limits) -> Iterator[Finding]:
+def transactions(connection: Connection, limits: Limits, outbox_schema: str | None = None) -> Iterator[Finding]:
     """Check the oldest snapshot and anything else that can block VACUUM or partition maintenance."""
     with read_only_transaction(connection):
-        found = open_transactions(connection)
+        found = open_transactions(connection, outbox_schema)
         prepared = prepared_transactions(connection)
         slots = unused_slots(connection)
-    if not facts.sees_sessions:
-        yield warning(
-            "sessions-hidden",
-            "this role cannot see the sessions of other roles, so they were not checked",
-            "GRANT pg_read_all_stats to this role.",
-        )
-    else:
-        yield ok("sessions-hidden", "this role can see the sessions of other roles")
-    yield _oldest_snapshot([transaction for transaction in found if transaction.holds], limits)
+    yield _oldest_snapshot([transaction for transaction in found if transaction.horizon_age is not None], limits)
     idle = [t for t in found if t.idle_seconds is not None and t.idle_seconds >= limits.idle_seconds]
     for transaction in idle:
         yield warning(
@@ -119,7 +111,8 @@ def transactions(connection: Connection, facts: DatabaseFacts, limits: Limits) -
     if not idle:
         yield ok(
             "idle-in-transaction",
-            f"no session has been idle in a transaction for {format_duration(limits.idle_seconds)} or longer",
+            "no session that this role can see has been idle in a transaction for "
+            f"{format_duration(limits.idle_seconds)} or longer",
         )
     for gid, owner, seconds in prepared:
         yield warning(
@@ -144,7 +137,10 @@ def _oldest_snapshot(holders: Sequence[OpenTransaction], limits: Limits) -> Find
     if not holders:
         return ok("oldest-snapshot", "no session holds a snapshot")
     oldest = holders[0]
-    what = f"the oldest snapshot is {format_duration(oldest.seconds)} old, held by {_describe_session(oldest)}"
+    if oldest.seconds < limits.transaction_seconds:  # a hidden session may be older than is known
+        oldest = max(holders, key=lambda holder: holder.horizon_age or 0)
+    age = format_duration(oldest.seconds)
+    what = f"the oldest snapshot is at least {age} old, held by {_describe_session(oldest)}"
     if oldest.seconds < limits.transaction_seconds:
         return ok("oldest-snapshot", what)
     return warning(
@@ -155,8 +151,8 @@ def _oldest_snapshot(holders: Sequence[OpenTransaction], limits: Limits) -> Find
 
 
 def _describe_session(transaction: OpenTransaction) -> str:
-    state = "active" if transaction.idle_seconds is None else "idle"
-    return f"pid {transaction.pid} ({transaction.application or 'no application_name'}, {transaction.role}, {state})"
+    state = "" if transaction.idle_seconds is None else ", idle"
+    return f"pid {transaction.pid} ({transaction.application or 'no application_name'}, {transaction.role}{state})"
 
 
 def tables(

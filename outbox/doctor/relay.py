@@ -20,6 +20,7 @@ from outbox.doctor.outbox_checks import (
 )
 from outbox.doctor.postgres_checks import check_grants, check_publications, database, tables, transactions
 from outbox.doctor.redis_checks import check_acl, check_redis_servers, check_scripts, check_wait_settings, query_servers
+from outbox.doctor.role_checks import check_roles
 from outbox.doctor.search_path import check_search_path, has_schema
 from outbox.doctor.table_checks import check_recorded_tables
 from outbox.postgres.roles import PUBLISHING, ROLES
@@ -74,11 +75,12 @@ def _check_database(
         return
     if not examination.add(check_functions(connection, "outbox", known.facts.in_recovery)):
         return
-    examination.add(transactions(connection, known.facts, limits))
+    examination.add(transactions(connection, limits, settings.schema_name))
     examination.add(check_search_path(connection, "outbox", is_schema_set=has_schema(settings)))
     if not examination.add(tables(connection, "outbox", settings.schema_name, PUBLISHING, ROLES["relay"].privileges)):
         return
     examination.add(check_grants(connection, "outbox", settings.schema_name, ROLES))
+    examination.add(check_roles(connection, "outbox", ROLES))
     examination.add(check_publications(connection, settings.schema_name, "outbox"))
     examination.add(check_outbox(connection, store, settings, known))
     examination.add(check_recorded_tables(connection, store, router, known.outbox))

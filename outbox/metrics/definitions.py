@@ -389,7 +389,8 @@ METRICS: Final = (
         (),
         "seconds",
         "state",
-        "Age of the database's oldest open transaction that is visible to the relay's role.",
+        "Age of the database's oldest open transaction. Another role's is timed from the first scrape that saw it, "
+        "or from the next event after its first write.",
     ),
     Metric(
         "outbox_table_bytes",

@@ -14,9 +14,11 @@ import psycopg
 from psycopg import sql
 
 from outbox.errors import SettingsError
-from outbox.postgres import access, isolation
+from outbox.postgres import access, isolation, role_scope
 from outbox.postgres.schema import COLUMNS, Branch, do_block
 from outbox.settings import check_role_prefix, check_schema
+
+DEFAULT_PREFIX: Final = "outbox"
 
 Privileges = Mapping[str, str]  #: comma-separated privileges by table
 
@@ -61,14 +63,12 @@ class Role:
         privileges: Table privileges.
         owns: The table it owns, including partitions. Only the owner can create and drop partitions.
         triggers: That table's trigger function. Partitions inherit the trigger, so creating one requires EXECUTE.
-        sees_sessions: Whether it can see the transaction age, and therefore the statements, of other roles.
     """
 
     task: str
     privileges: Privileges = field(default_factory=dict)
     owns: str | None = None
     triggers: str | None = None
-    sees_sessions: bool = False
 
 
 def merge_privileges(first: Privileges, second: Privileges) -> Privileges:
@@ -91,14 +91,12 @@ ROLES: Final[Mapping[str, Role]] = {
         merge_privileges({**PUBLISHING, **LEASING, **SNAPSHOTS}, merge_privileges(MAINTENANCE, DELAYING)),
         owns="outbox",
         triggers="outbox_rules",
-        sees_sessions=True,
     ),
     "operator": Role(
         "replays events, drops consumer groups and starts epochs",
         merge_privileges(_READING, {"outbox_group": "DELETE", "outbox_epoch": "INSERT"}),
-        sees_sessions=True,
     ),
-    "monitor": Role("has read-only access, including payloads", _READING, sees_sessions=True),
+    "monitor": Role("has read-only access, including payloads", _READING),
 }
 
 
@@ -111,7 +109,7 @@ def script(
     branch: Branch,
     roles: Mapping[str, Role],
     schema: str = "public",
-    prefix: str = "outbox",
+    prefix: str | None = None,
     *,
     keep: Sequence[str] = (),
     revoke: Sequence[str] = (),
@@ -121,14 +119,16 @@ def script(
     Run it as a superuser, or as an owner of the database and tables who has CREATEROLE.
 
     Args:
-        prefix: Prefix of the role names. Roles are shared by all databases of a server.
+        prefix: Prefix of the role names. Roles are shared by all databases of a server, so without a prefix, the
+            script fails if one of them has privileges in another database.
         keep, revoke: See `outbox.postgres.access.revoke_statements`.
 
     Raises:
         SettingsError: The schema name or prefix is invalid, or a role is in both `keep` and `revoke`.
     """
     check_schema(schema)
-    check_role_prefix(prefix)
+    is_prefix_chosen = prefix is not None
+    prefix = check_role_prefix(DEFAULT_PREFIX if prefix is None else prefix)
     if both := set(keep) & set(revoke):
         raise SettingsError(f"role {min(both)!r} is given to both --keep and --revoke")
     known = table_names(roles)
@@ -140,13 +140,21 @@ def script(
         f"{isolation.READ_COMMITTED};",
         "SET LOCAL lock_timeout = '300ms';",
     ]
+    grantees = [f"{prefix}_{name}" for name in roles]
+    # CREATE ROLE has no IF NOT EXISTS. It waits for a script that is creating the role in another database.
+    lines += [do_block(_CREATE_ROLE.format(grantee=grantee)) for grantee in grantees]
+    if not is_prefix_chosen:
+        lines += [
+            "",
+            "-- Roles are server-wide. Refuse those of another database.",
+            role_scope.refuse_shared(branch, grantees),
+        ]
+    lines += ["", "-- pg_read_all_stats shows every session's statements.", role_scope.revoke_statistics(grantees)]
     for name, role in roles.items():
         grantee, owned = f"{prefix}_{name}", {role.owns, f"{role.owns}_default"}
         lines += [
             "",
             f"-- {grantee}: {role.task}",
-            # CREATE ROLE has no IF NOT EXISTS, and the script may be running concurrently in another database.
-            do_block(f"CREATE ROLE {grantee}; EXCEPTION WHEN duplicate_object OR unique_violation THEN NULL;"),
             f"GRANT USAGE{', CREATE' if role.owns else ''} ON SCHEMA {_name(schema)} TO {grantee};",
         ]
         if role.owns:
@@ -161,8 +169,6 @@ def script(
             if table not in owned:
                 granted.setdefault(privileges, []).append(_name(schema, table))
         lines += [f"GRANT {privileges} ON {', '.join(tables)} TO {grantee};" for privileges, tables in granted.items()]
-        if role.sees_sessions:
-            lines.append(do_block(_GRANT_STATISTICS.format(grantee=grantee)))
     lines += [
         "",
         "-- Revoke the access that default privileges gave to other roles. Roles with a login are only reported.",
@@ -181,10 +187,7 @@ _TRANSFER_OWNERSHIP: Final = """
                  WHERE parent.oid = '{table}'::regclass AND part.relowner = parent.relowner AND (part.oid = parent.oid
                      OR part.oid IN (SELECT inhrelid FROM pg_inherits WHERE inhparent = parent.oid)));
     END IF;"""
-_GRANT_STATISTICS: Final = """
-    GRANT pg_read_all_stats TO {grantee};
-    EXCEPTION WHEN insufficient_privilege THEN
-        RAISE WARNING 'granting pg_read_all_stats requires a superuser: {grantee} cannot see transaction ages';"""
+_CREATE_ROLE: Final = "CREATE ROLE {grantee}; EXCEPTION WHEN duplicate_object OR unique_violation THEN NULL;"
 
 
 def _name(*parts: str) -> str:

@@ -38,17 +38,15 @@ from outbox.store.reconciliation import ReconciliationQueries
 from outbox.store.retention import Expiry, RetentionQueries
 from outbox.store.server import (
     DatabaseFacts,
-    OpenTransaction,
     database_facts,
     is_session_pooled,
     may_partition,
-    open_transactions,
-    prepared_transactions,
     read_only_transaction,
     unused_slots,
 )
 from outbox.store.statements import KEY, POSITION, TOPIC, Connection, Row, Statements
 from outbox.store.status import StatusQueries
+from outbox.store.transactions import OpenTransaction, open_transactions, prepared_transactions
 from outbox.store.windows import BEGINNING, Batch, Window, WindowQueries
 
 __all__ = [

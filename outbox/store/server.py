@@ -1,4 +1,4 @@
-"""Facts about the PostgreSQL server, its sessions and privileges.
+"""Facts about the PostgreSQL server and the current role's privileges.
 
 The queries read only system views and lock no application tables.
 """
@@ -30,7 +30,6 @@ class DatabaseFacts:
         keeps_session: The pooler is in session mode. None if there is no pooler or its mode was not determined (see
             `is_session_pooled`).
         ahead_seconds: Server clock minus local clock.
-        sees_sessions: The current role can see the activity of other roles.
         idle_limit_seconds: ``idle_in_transaction_session_timeout``; 0 if disabled.
         connection_limit: The lowest of the server's, the database's and the role's limits for a non-superuser.
         is_neon: The server is a Neon compute node, whose synchronous standby is the service that stores its WAL.
@@ -40,7 +39,6 @@ class DatabaseFacts:
     pooled: bool
     transactions: bool
     ahead_seconds: float
-    sees_sessions: bool
     in_recovery: bool
     read_only: bool
     fsync: bool
@@ -49,24 +47,6 @@ class DatabaseFacts:
     connection_limit: int
     is_neon: bool
     keeps_session: bool | None = None
-
-
-@dataclass(frozen=True, slots=True)
-class OpenTransaction:
-    """Another session's transaction in the current database.
-
-    Attributes:
-        seconds: Transaction age.
-        idle_seconds: Time since its last statement finished, or None while one is running.
-        holds: It has a snapshot or a transaction ID, which prevents VACUUM from removing newer dead rows.
-    """
-
-    pid: int
-    application: str
-    role: str
-    seconds: float
-    idle_seconds: float | None
-    holds: bool
 
 
 @contextmanager
@@ -86,7 +66,7 @@ def database_facts(connection: Connection) -> DatabaseFacts:
     [row] = connection.execute(
         """
         SELECT current_setting('server_version_num')::integer, pg_backend_pid() <> %s, true, %s::float8,
-               pg_has_role(current_user, 'pg_read_all_stats', 'USAGE'), pg_is_in_recovery(),
+               pg_is_in_recovery(),
                current_setting('default_transaction_read_only')::boolean, current_setting('fsync')::boolean,
                current_setting('synchronous_commit'),
                (SELECT setting::float8 / 1000 FROM pg_catalog.pg_settings
@@ -132,33 +112,6 @@ def is_session_pooled(connection: Connection, other: Connection) -> bool:
             if session(other) == backend:
                 return False
     return True
-
-
-def open_transactions(connection: Connection) -> list[OpenTransaction]:
-    """Return other sessions' transactions in this database that the current role can see, oldest first."""
-    rows = connection.execute(
-        """
-        SELECT pid, application_name, usename::text, extract(epoch FROM clock_timestamp() - xact_start)::float8,
-               CASE WHEN starts_with(state, 'idle') THEN
-                   extract(epoch FROM clock_timestamp() - state_change)::float8 END,
-               backend_xmin IS NOT NULL OR backend_xid IS NOT NULL
-        FROM pg_catalog.pg_stat_activity
-        WHERE datname = current_database() AND xact_start IS NOT NULL AND pid <> pg_backend_pid()
-          AND backend_type = 'client backend'
-        ORDER BY xact_start
-        """
-    )
-    return [OpenTransaction(*row) for row in rows]
-
-
-def prepared_transactions(connection: Connection) -> list[tuple[str, str, float]]:
-    """Return the identifier, owner and age in seconds of this database's prepared transactions."""
-    return connection.execute(
-        """
-        SELECT gid, owner::text, extract(epoch FROM clock_timestamp() - prepared)::float8
-        FROM pg_catalog.pg_prepared_xacts WHERE database = current_database() ORDER BY prepared
-        """
-    ).fetchall()
 
 
 def unused_slots(connection: Connection) -> list[str]:

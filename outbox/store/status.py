@@ -48,7 +48,7 @@ class StatusQueries:
         return relation_sizes(connection, self._sql.schema, ["outbox", "outbox_batch", "outbox_stream"])
 
     def relay_count(self, connection: Connection) -> int | None:
-        """Count this schema's connected relays that are visible to the current role.
+        """Count this schema's connected relays. Every role can see their names.
 
         Returns None behind a pooler, whose sessions keep the name of their last client.
         """

@@ -28,7 +28,7 @@ Provider = Callable[[Host], str]
 #: The guide says that these warnings end once the services have run.
 FIRST_RUN = {"ledger-partitions", "group-missing", "relay-missing"}
 #: These warnings depend on the plan, or on the role's privileges, at any provider.
-GENERAL = {"redis-aof", "redis-memory", "sessions-hidden"}
+GENERAL = {"redis-aof", "redis-memory"}
 
 
 @pytest.fixture

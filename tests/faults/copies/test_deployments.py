@@ -24,7 +24,7 @@ def test_generated_roles_suffice_and_only_the_relay_can_take_a_snapshot(new_serv
         services = new_services(catalog_url=new_database(admin, "catalog"), store_url=new_database(admin, "store"))
     for database, branch, app in [(services.catalog, "outbox", outbox_app), (services.store, "consumer", consumer_app)]:
         schemas.upgrade(database.url, branch)
-        database.execute(cached_cli.invoke(app, ["roles"]).stdout)
+        database.execute(cached_cli.invoke(app, ["roles", "--prefix", "outbox"]).stdout)
     services.create()
     services.store.execute("GRANT SELECT, INSERT, UPDATE, DELETE ON prices TO outbox_consumer")
     relay_url = log_in(services.catalog, "outbox_relay")

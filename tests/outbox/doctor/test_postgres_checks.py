@@ -95,7 +95,6 @@ def test_reports_missing_privileges(harness: RelayHarness) -> None:
         assert found_all["database-rights"].level == "ok"
         assert (found_all["upkeep-rights"].level, found_all["partition-rights"].level) == ("warning", "warning")
         assert "database-unavailable" not in found_all, "a strict relay would wait for that"
-        assert found_all["sessions-hidden"].level == "warning"
         harness.write(1)
         relay = harness.relay(database_url=url)
         assert relay.run_once().published == 1, "these privileges suffice for publishing"
@@ -110,10 +109,9 @@ def test_reports_missing_privileges(harness: RelayHarness) -> None:
             )
         for table in ("outbox", "outbox_default"):
             harness.db.execute(f"ALTER TABLE public.{table} OWNER TO {role}")
-        harness.db.execute(f"GRANT pg_read_all_stats TO {role}; GRANT CREATE ON SCHEMA public TO {role}")
+        harness.db.execute(f"GRANT CREATE ON SCHEMA public TO {role}")
         found_all = levels()
         assert (found_all["upkeep-rights"].level, found_all["partition-rights"].level) == ("ok", "ok")
-        assert found_all["sessions-hidden"].level == "ok"
         harness.db.execute("REVOKE EXECUTE ON FUNCTION public.outbox_rules FROM public")
         assert levels()["partition-rights"].level == "warning"
         harness.db.execute("REVOKE USAGE ON SCHEMA public FROM public")

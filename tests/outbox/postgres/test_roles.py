@@ -99,7 +99,14 @@ def privilege_findings(findings: list[Finding]) -> dict[str, str]:
             if found.level != "ok" and found.code in RIGHTS | {"database-unavailable", "schema-revision"}}  # fmt: skip
 
 
-RIGHTS = {"database-rights", "upkeep-rights", "partition-rights", "foreign-partitions", "sessions-hidden"}
+RIGHTS = {
+    "database-rights",
+    "upkeep-rights",
+    "partition-rights",
+    "foreign-partitions",
+    "roles-shared",
+    "roles-statistics",
+}
 
 
 @pytest.mark.long
@@ -121,7 +128,7 @@ def test_roles_have_sufficient_privileges(role_env: RoleEnvironment) -> None:
         assert b'outbox_server_up{server="postgresql"} 1.0' in shown
         assert (b'outbox_dead_letters{consumer="ledger"' in shown) == isinstance(settings, ConsumerSettings)
     found = consumer_doctor.examine(ledger, consumer_settings(role_env, "consumer1", dead_letter_retention_days=30))
-    assert set(privilege_findings(found)) == {"sessions-hidden"}, "handlers do not see others' statements"
+    assert privilege_findings(found) == {}
 
 
 def consumer_settings(role_env: RoleEnvironment, login: str, **options: Any) -> ConsumerSettings:
@@ -300,17 +307,13 @@ def test_database_owner_can_create_roles_and_still_migrate(
     name = "My $do$ shop"
     schema.upgrade(url.geturl(), "outbox", schema=name)
     schema.upgrade(url.geturl(), "consumer", schema=name)
-    notices: list[str | None] = []
     with psycopg.connect(url.geturl(), autocommit=True) as dba:
-        dba.add_notice_handler(lambda notice: notices.append(notice.message_primary))
         for command in (app, consumer_app) * 2:
             dba.execute(cached_cli.invoke(command, ["roles", "--schema", name]).stdout)
-        superuser_notices = [notice for notice in notices if notice and "superuser" in notice]
-        assert len(superuser_notices) == (0 if dba.info.server_version < 160000 else 10)
         table = sql.Identifier(name, "outbox")
         dba.execute(sql.SQL("ALTER TABLE {} ADD COLUMN later text").format(table))
         page = (ROOT / "docs/operations/roles.md").read_text()
-        (logins,) = re.findall(r"```sql\n(.*?)```", page, re.DOTALL)
+        logins, *_ = re.findall(r"```sql\n(.*?)```", page, re.DOTALL)
         dba.execute(logins)
     with psycopg.connect(url._replace(netloc=url.netloc.replace("dba@", "relay@")).geturl()) as relay:
         relay.autocommit = True
