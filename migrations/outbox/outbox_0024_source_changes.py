@@ -7,7 +7,7 @@ The ``.sql`` files explain the functions. No recorder changes, and no write wait
 from alembic import op
 
 revision = "outbox_0024"
-down_revision = "outbox_0022"
+down_revision = "outbox_0023"
 branch_labels = None
 depends_on = None
 

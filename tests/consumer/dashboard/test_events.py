@@ -105,7 +105,7 @@ def test_outcomes_come_from_further_databases(harness: RelayHarness, consumer_da
 @pytest.mark.long
 def test_events_are_shown_while_no_consumer_database_is_available(harness: RelayHarness) -> None:
     written = harness.write(1, key="123")
-    harness.db.execute("DROP TABLE consumer_schema_version")
+    harness.db.execute("DROP TABLE consumer_schema_version CASCADE")
     down = f"postgresql://127.0.0.1:{refusing_port()}/billing"
     page = dashboard(harness, dashboard_consumer_databases=down).get("/event?id=123").text
     assert (list(outcomes(page)), "/billing" in page) == (written, True)

@@ -92,7 +92,7 @@ def test_a_healthy_installation_has_no_warnings(
         done = run("--strict")
         assert (done.returncode, done.stderr) == (0, "")
         assert done.stdout.splitlines()[-1].startswith(f"0 errors, 0 warnings, {len(findings)} ok")
-        harness.db.execute("DROP TABLE public.consumer_schema_version")
+        harness.db.execute("DROP TABLE public.consumer_schema_version CASCADE")
         done = run()
         assert done.returncode == 1
         assert "FAIL  schema-revision" in done.stdout

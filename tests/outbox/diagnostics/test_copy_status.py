@@ -121,7 +121,7 @@ def test_error_of_a_rejected_row_stays_in_the_consumers_database(services):
     assert ["cheap" in text for text in (ours, theirs)] == [True, False]
 
     before = stored_consumers(services.store, "public")["store"]
-    services.store.execute("DROP TABLE consumer_copies")
+    services.store.execute("DROP TABLE consumer_copies CASCADE")
     assert stored_consumers(services.store, "public")["store"] == replace(before, copies=[])
 
 

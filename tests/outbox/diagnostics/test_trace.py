@@ -154,7 +154,7 @@ def test_outcomes_are_read_before_the_consumer_tables_are_migrated(harness: Rela
     (event_id,) = harness.write(1)
     drain(harness.relay())
     consume(harness, lambda event, session: None)
-    harness.db.execute("DROP TABLE failure_history")
+    harness.db.execute("DROP TABLE failure_history CASCADE")
     assert trace_event(harness, event_id).steps[-1].text == "applied by wallet"
 
 

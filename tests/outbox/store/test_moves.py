@@ -300,7 +300,7 @@ def test_events_of_an_incompletely_copied_batch_are_sealed_again(move: Move, tab
 
 def downgrade(harness: RelayHarness) -> None:
     harness.db.execute("""
-        DROP TABLE public.outbox_lease, public.outbox_delayed, public.outbox_name;
+        DROP TABLE public.outbox_lease, public.outbox_delayed, public.outbox_name CASCADE;
         DROP FUNCTION public.outbox_wake CASCADE;
         ALTER TABLE public.outbox_batch DROP COLUMN sealed_by;
         ALTER TABLE public.outbox_epoch DROP COLUMN adopted;
