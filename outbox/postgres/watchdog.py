@@ -6,7 +6,8 @@ a backend behind. The watchdog therefore asks the server, on a new connection, w
 
 An idle backend proves that one of our own statements was lost, because they are small. The application's statement may
 be an upload that is still in transit, or have a result that the application is still reading. It counts as lost only if
-its backend is gone, or if the kernel states that the request was small and that no part of a reply has arrived.
+its backend is gone, or if the kernel states that the request was small and that no more has arrived than a small reply
+to its preparation, which psycopg and asyncpg await in a round trip of its own.
 
 Durations are counted in ticks of the watchdog's thread, so that a pause of this process is not taken for silence.
 """
@@ -49,7 +50,7 @@ _DEADLINE_TICKS = 25
 _STOP_TICKS = 5
 #: The time allowed for a message in transit, and for each of connecting and asking.
 _TRANSIT_TICKS = 4
-#: The largest request that counts as small. Even a link of 20 kbit/s carries it within `_TRANSIT_TICKS`.
+#: The largest message that counts as small. Even a link of 20 kbit/s carries it within `_TRANSIT_TICKS`.
 _SMALL_BYTES = 8192
 #: How long the thread stays after it last saw a wait. Starting one delays a statement, and costs more than a tick.
 _LINGER_TICKS = 60
@@ -58,7 +59,7 @@ _LINGER_TICKS = 60
 #: A pooler hides the process ID, so any backend whose times fit the statement may be executing it. The application's
 #: statement can be older than the wait, as at the end of a COPY.
 _BACKENDS = """
-    SELECT (state LIKE 'idle%%' OR (wait_event IN ('ClientRead', 'ClientWrite') AND %(has_deadline)s))
+    SELECT (state LIKE 'idle%%' OR (wait_event IN ('ClientRead', 'ClientWrite') AND %(never_pauses)s))
         AND state_change < now() - transit
     FROM pg_catalog.pg_stat_activity, make_interval(secs => %(transit)s) AS transit,
         make_interval(secs => %(queued)s) AS queued, (SELECT now() - make_interval(secs => %(waited)s) AS sent) AS own
@@ -77,7 +78,15 @@ class Watch:
         has_deadline: The statements are ours, so the connection is dropped unless the server shows that it is working.
             False for the application's statements, which may have any size and take any time.
         is_stopping: Returns whether the connection's owner is shutting down.
+
+    Attributes:
+        may_prepare: What has arrived may be the reply to a preparation. False if the driver calls the application
+            while it reads a result, because a slow callback would then look like a lost execution.
+        never_pauses: The driver never awaits the application's parameters in the middle of a statement.
     """
+
+    may_prepare = True
+    never_pauses = False
 
     def __init__(
         self,
@@ -120,11 +129,14 @@ class Watch:
             return None
 
     def is_small_and_unanswered(self) -> bool:
-        """Whether the kernel states that this wait has received nothing, and that its request is small."""
+        """Whether the kernel states that this wait's request is small, and that at most its preparation has a reply."""
         before, now = self._traffic_before, self.traffic()
         if before is None or now is None:
             return False
-        return now.received == before.received and 0 < now.sent + now.unsent - before.sent <= _SMALL_BYTES
+        received = now.received - before.received
+        sent = now.sent + now.unsent - before.sent
+        is_unanswered = received == 0 or (self.may_prepare and received <= _SMALL_BYTES)
+        return is_unanswered and 0 < sent <= _SMALL_BYTES
 
     def parameters(self) -> dict[str, Any]:
         """Return the libpq parameters of the connection."""
@@ -190,10 +202,13 @@ class _Silence:
         self._max_queued_seconds = 0.0  # a pooler serves clients in order, so the first answer bounds this
         self._is_unreachable = self._is_dropped = self._is_reported = False
         self._traffic: Traffic | None = None
+        self._in_transit_until = 0  # the tick by which the traffic seen during this wait has arrived
 
     def tick(self) -> None:
         self._ticks += 1
         earlier, self._traffic = self._traffic, self._watch.traffic()
+        if earlier and earlier != self._traffic:
+            self._in_transit_until = self._ticks + _TRANSIT_TICKS
         is_alert = clock.monotonic() - _watchdog.dropped_at < _ALERT_TICKS * TICK_SECONDS
         is_overdue = self._ticks - self._alive_at >= _DEADLINE_TICKS
         if self._ticks < _EARLY_ASK_TICKS or earlier != self._traffic or not self._is_silent():
@@ -235,9 +250,11 @@ class _Silence:
         self._max_queued_seconds = self._max_queued_seconds or waited
         times = {"waited": waited, "queued": self._max_queued_seconds, "transit": _TRANSIT_TICKS * TICK_SECONDS}
         values = {"pid": pid, "is_pooled": pooled, "has_deadline": self._watch.has_deadline, **times}
+        values["never_pauses"] = self._watch.has_deadline or self._watch.never_pauses
+        asked_at = self._ticks
         are_idle = [row[0] for row in other.execute(_BACKENDS, values)]
         is_gone = not (are_idle or pooled)
-        if not all(are_idle):
+        if not all(are_idle) or self._is_between_round_trips(asked_at):
             self._alive_at = self._ticks
         elif not (self._watch.has_deadline or is_gone or self._watch.is_small_and_unanswered()):
             self._alive_at = self._ticks
@@ -245,6 +262,15 @@ class _Silence:
         elif self._drop("the server is not executing its statement") and are_idle and not pooled:
             other.execute("SELECT pg_terminate_backend(%s)", [pid])  # it may hold locks
         other.rollback()  # a pooler would otherwise discard the server connection
+
+    def _is_between_round_trips(self, asked_at: int) -> bool:
+        """Whether a message may have been in transit when the server was asked, at the tick `asked_at`.
+
+        A backend that has just finished a slow preparation awaits its client, and can show the time at which it began.
+        """
+        if not self._is_silent(TICK_SECONDS):
+            return True
+        return self._watch.traffic() != self._traffic or asked_at < self._in_transit_until
 
     def _report(self, seconds: float) -> None:
         if not self._is_reported:

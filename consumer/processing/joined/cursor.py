@@ -93,7 +93,16 @@ class LentCursor(Proxy):
 
     def stream(self, query: Any, *arguments: Any, **options: Any) -> Iterator[Any]:
         # Read at once, because the caller's loop may need the connection.
-        yield from self._repeatable(self._parse(query), lambda: list(self._real.stream(query, *arguments, **options)))
+        yield from self._repeatable(self._parse(query), lambda: self._read_stream(query, *arguments, **options))
+
+    def _read_stream(self, query: Any, /, *arguments: Any, **options: Any) -> list[Any]:
+        watch = self.connection.loan.driver.handler_watch
+        may_prepare = watch.may_prepare
+        watch.may_prepare = False  # psycopg does not prepare a stream, and calls the row factory while it reads one
+        try:
+            return list(self._real.stream(query, *arguments, **options))
+        finally:
+            watch.may_prepare = may_prepare
 
     def _callproc(self, procname: Any, *arguments: Any, **options: Any) -> Any:
         return self._run(parse_call(str(procname)), self._real.callproc, procname, *arguments, **options)

@@ -11,6 +11,8 @@ from outbox.postgres.watchdog import TICK_SECONDS, Watch
 
 
 class Psycopg2Watch(Watch):
+    may_prepare = False  # it prepares nothing, and calls the application during COPY
+
     def parameters(self) -> dict[str, Any]:
         given = conninfo_to_dict(self.connection.dsn)
         info = self.connection.info
@@ -19,6 +21,8 @@ class Psycopg2Watch(Watch):
 
 class AsyncpgWatch(Watch):
     """asyncpg does not document a connection's loop, transport, address and parameters."""
+
+    never_pauses = True  # its backend stays active between a preparation and the execution
 
     def fileno(self) -> int:
         return int(self.connection._transport.get_extra_info("socket").fileno())

@@ -1,10 +1,12 @@
 """A worker replaces a PostgreSQL connection that stops answering, on its own engine and on each driver."""
 
 import asyncio
+import threading
 import time
 from contextlib import ExitStack, closing, nullcontext
 
 import asyncpg
+import psycopg
 import pytest
 import sqlalchemy
 from sqlalchemy import text
@@ -17,10 +19,15 @@ from tests.consumer.processing.test_barrier import server as server
 from tests.support.committing_service import DRIVERS, CommittingService
 from tests.support.proxy import Proxy, port_of, through
 from tests.support.restore import records
+from tests.support.waiting import eventually
 from tests.support.watchdog import questions as questions
 
 ADD_EFFECT = text("INSERT INTO effects (number) VALUES (:n)")
 pytestmark = pytest.mark.long
+#: psycopg prepares a statement in its sixth execution, and asyncpg in its first.
+each_preparing_execution = pytest.mark.parametrize(
+    ("system", "execution"), [("own", 6), ("psycopg", 6), ("asyncpg", 1)], indirect=["system"]
+)
 
 
 @pytest.fixture(params=["own", *DRIVERS])
@@ -87,6 +94,92 @@ def test_the_connection_is_forgotten_during_the_handler(system, questions, caplo
     process_until(system, worker, 1)
     assert system.calls == [1, 1]
     assert records(caplog, "connection_dropped")
+
+
+def before_request(proxy, pattern, action):
+    """Call `action` before forwarding a chunk that contains `pattern`. It blocks only that connection."""
+
+    def cut_point(data):
+        if pattern in data:
+            action()
+
+    proxy._cut_point = cut_point
+
+
+@pytest.mark.parametrize("lost", ["request", "reply"])
+@each_preparing_execution
+def test_the_connection_is_forgotten_after_a_preparation(system, execution, lost, questions, caplog):
+    def repeat(session):
+        if len(system.calls) == 1:
+            for value in [""] * (execution - 1) + ["the last execution"]:
+                session.execute(text("SELECT length(:value)"), {"value": value})
+
+    def deafen():
+        system.proxy.deafen()  # the chunk is still forwarded
+        if lost == "request":
+            finished.wait()
+
+    finished = threading.Event()
+    worker, system.first = system.worker(), repeat
+    before_request(system.proxy, b"the last execution", deafen)
+    system.publish(1)
+    try:
+        process_until(system, worker, 1)
+    finally:
+        finished.set()
+    assert system.calls == [1, 1]
+    assert records(caplog, "connection_dropped")
+
+
+@each_preparing_execution
+def test_a_slow_execution_after_a_preparation_continues(system, execution, questions, caplog):
+    def repeat(session):
+        for seconds in [0.0] * (execution - 1) + [3.0]:
+            session.execute(text("SELECT pg_sleep(:seconds)"), {"seconds": seconds})
+
+    worker, system.first = system.worker(), repeat
+    system.publish(1)
+    process_until(system, worker, 1)
+    assert system.calls == [1]
+    assert questions
+    assert not records(caplog, "connection_dropped")
+
+
+@pytest.mark.parametrize("system", ["asyncpg"], indirect=True)
+def test_an_execution_in_transit_after_a_slow_preparation_continues(system, questions, caplog):
+    """The backend awaits its client, and its state is as old as the preparation, which has waited for a lock."""
+
+    def read(session):
+        if len(system.calls) == 1:
+            holder.execute("LOCK TABLE effects")
+            threading.Timer(3, holder.rollback).start()
+            session.execute(text("SELECT length(:value) FROM effects"), {"value": "a slow link"})
+
+    with psycopg.connect(system.url) as holder:
+        worker, system.first = system.worker(), read
+        before_request(system.proxy, b"a slow link", lambda: time.sleep(1))  # half the time allowed for transit
+        system.publish(1)
+        process_until(system, worker, 1)
+    assert system.calls == [1]
+    assert not records(caplog, "connection_dropped")
+
+
+@pytest.mark.parametrize("system", ["psycopg"], indirect=True)
+def test_a_stream_with_a_slow_row_factory_continues(system, questions, caplog):
+    def make_row(values):
+        eventually(lambda: records(caplog, "handler_slow") or records(caplog, "connection_dropped"))
+        return values
+
+    def read(given):
+        with given.database.begin() as session:
+            cursor = session.connection().connection.cursor(row_factory=lambda _cursor: make_row)
+            assert len(list(cursor.stream("SELECT generate_series(1, 3)"))) == 3
+
+    worker, system.first = system.worker(), read
+    system.publish(1)
+    process_until(system, worker, 1)
+    assert system.calls == [1]
+    assert not records(caplog, "connection_dropped")
 
 
 @pytest.mark.parametrize("can_ask", [True, False])

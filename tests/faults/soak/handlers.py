@@ -28,9 +28,6 @@ TABLES = """
 
 #: Fraction of handler calls that fail after writing their effect.
 FAILURE_RATE = 0.02
-#: These drivers prepare a statement in a round trip of its own. Only a timeout ends a hang between that and its result.
-_PREPARING_DRIVERS = ("psycopg", "asyncpg")
-_TIMEOUT_SECONDS = 30
 
 if "SOAK_CONSUMER" in os.environ:
     log_delays()
@@ -98,11 +95,10 @@ def consumer(name: str, credit: Handler = credit, order: Order = Order.ANY) -> C
     keeps_copy = name == os.environ.get("SOAK_COPY")
     topics = [TOPIC, products.TOPIC] if keeps_copy else [TOPIC]
     made = Consumer(name, topics=topics, retry=retry, database=service and service.database)
-    timeout = _TIMEOUT_SECONDS if _driver in _PREPARING_DRIVERS else None
     if keeps_copy:
         made.keep_copy("public.prices", topic=products.TOPIC, type=products.TYPE)
-    made.on("credited", order=order, timeout_seconds=timeout)(service.handler(credit) if service else credit)
-    made.on(LATEST, order=Order.LATEST, timeout_seconds=timeout)(service.handler(limit) if service else limit)
+    made.on("credited", order=order)(service.handler(credit) if service else credit)
+    made.on(LATEST, order=Order.LATEST)(service.handler(limit) if service else limit)
     return made
 
 
