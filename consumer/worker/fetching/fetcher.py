@@ -110,7 +110,7 @@ class Fetcher:
             if found:
                 self.turns.charge_reading(found)
                 return found
-            if due is None and supplied - self.turns.spent:
+            if due is None and not self.turns.is_interval and supplied - self.turns.spent:
                 return []
             self._move_on(due)
             if not skipped:
@@ -149,15 +149,17 @@ class Fetcher:
     def _skipped(self, due: str | None, supplied: Set[str]) -> set[str]:
         """Return the sources that the next page must not come from. A `due` source is asked alone."""
         if due is None:
-            return self.turns.spent | supplied
+            return self.turns.not_quiet | supplied
         return {RETRIES, *map(topic_of, self._available())} - {due}
 
     def _move_on(self, due: str | None) -> None:
-        """Continue after an empty page, which was asked of the `due` source or of all that still have their turn."""
-        if due is None:
-            self.turns.start_round()
-        else:
+        """Continue after an empty page, which was asked of the `due` source or of all the quiet ones."""
+        if due is not None:
             self.turns.pass_over(due)
+        elif self.turns.is_interval:
+            self.turns.end_interval()
+        else:
+            self.turns.start_round()
 
     def screen(self, found: list[Delivery], *, all_streams: bool = False) -> list[Delivery]:
         """Return the deliveries that may run, and release those of the streams that could not be checked."""

@@ -1,11 +1,14 @@
 """Share a worker's time between its sources, by elastic round robin with a cap.
 
 In a round, each source has one turn. The turn ends when the source has used its allowance of elapsed time, or has no
-work. The source that has waited longest goes first. A source that used its whole allowance in the last round has its
-turn alone, and the others share their reads and fetches. Therefore, for any number of sources:
+work. A source that used its whole allowance in the last round is due: it has its turn alone, and the one that has
+waited longest goes first. The others are quiet. They share their reads and fetches, and spend their allowances in
+intervals between the fetches of the due sources. Therefore, for any number of sources:
 
-* A source with work waits for at most one turn and one call of each other source.
-* Beside slow calls, a source with a backlog works for a second in each round.
+* A quiet source waits for about a second, the running call, and the work of other quiet sources.
+* A due source waits for about a second, a quarter of a second for each further source, and one call of each.
+* Beside slow calls, the sources with a backlog share three quarters of a second in each round, and each has a
+  quarter of its own.
 
 With concurrency, the allowance applies to each slot, so a source that has only some of them keeps its turn for longer.
 """
@@ -23,8 +26,11 @@ from outbox.transport import Delivery
 
 #: The shortest allowance, which keeps the cost of changing turns small.
 _TURN_SECONDS = 0.25
-#: The longest allowance, which bounds the wait for a source of quick calls.
+#: The longest allowance. The busy sources share its excess over the shortest, so that each further one prolongs a round
+#: only by the shortest.
 _MAX_TURN_SECONDS = 1.0
+#: The time between two intervals for the quiet sources. Each interval costs at least a read.
+_QUIET_SECONDS = 0.5
 
 
 class Turns:
@@ -32,30 +38,41 @@ class Turns:
 
     Attributes:
         spent: The sources that have used their allowance.
+        is_interval: The due sources wait until the quiet ones have no work.
     """
 
     def __init__(self) -> None:
         self.spent: set[str] = set()
+        self.is_interval = False
         self._rotation: list[str] = []  # the source that has waited longest comes first
         # The sources that were spent in the last round. They keep their places until their turns in this one end.
         self._due: set[str] = set()
         self._used_seconds: dict[str, float] = {}
+        self._last_used_seconds: dict[str, float] = {}  # of the last round
         self._longest_calls: dict[str, float] = {}  # in seconds
         self._last_longest_calls: dict[str, float] = {}  # of the last round
         self._charged_until = clock.monotonic()
+        self._quiet_asked_at = self._charged_until
+
+    @property
+    def not_quiet(self) -> set[str]:
+        """The sources that a shared read must omit."""
+        return self.spent | self._due
 
     def next_due(self, supplied: Collection[str]) -> str | None:
         """Return the source that must be asked for work before the others are, apart from the `supplied` ones."""
+        if self.is_interval:
+            return None
         return next((source for source in self._rotation if source in self._due and source not in supplied), None)
 
     def in_order(self, supplied: Collection[str]) -> list[str]:
         """Return those of the sources with fetched work that may run it now, in the order of their turns."""
         sources = [source for source in supplied if source not in self._rotation]
-        for source in self._rotation:
-            if source in supplied and source not in self.spent:
-                sources.append(source)
-            if source in self._due:  # the rest wait for the end of its turn
-                break
+        not_quiet = self.not_quiet
+        sources += [source for source in self._rotation if source in supplied and source not in not_quiet]
+        due = self.next_due(())
+        if due is not None and due in supplied:  # the rest wait for the end of its turn
+            sources.append(due)
         return sources
 
     def is_shared(self, sources: Iterable[str]) -> bool:
@@ -73,10 +90,19 @@ class Turns:
         self._due.discard(source)
         self._move_to_end(source)
 
+    def end_interval(self) -> None:
+        """Call when the quiet sources have no work."""
+        self.is_interval = False
+        self._quiet_asked_at = clock.monotonic()
+
     def start_round(self) -> None:
         """Call when only the spent sources may have work."""
-        self._due = self.spent.intersection(self._rotation[:-1])  # the last one has not waited for another
+        self.end_interval()
+        self._due = self.spent
+        if self._due.issubset(self._rotation[-1:]):  # it has not waited for another, and none waits for it
+            self._due = set()
         self.spent = set()
+        self._last_used_seconds = self._used_seconds
         self._used_seconds = {}
         self._last_longest_calls = self._longest_calls
         self._longest_calls = {}
@@ -121,6 +147,7 @@ class Turns:
                 self._due.discard(source)
             if source not in self._due:
                 self._move_to_end(source)
+        self.is_interval = bool(self._due) and now >= self._quiet_asked_at + _QUIET_SECONDS
 
     def _move_to_end(self, source: str) -> None:
         if source in self._rotation:
@@ -131,4 +158,15 @@ class Turns:
         """Return the longest call of another source in this round or the last, within the limits of a turn."""
         calls = [*self._longest_calls.items(), *self._last_longest_calls.items()]
         longest = max((seconds for other, seconds in calls if other != source), default=0.0)
-        return max(_TURN_SECONDS, min(longest, _MAX_TURN_SECONDS))
+        if longest <= _TURN_SECONDS:
+            return _TURN_SECONDS
+        share = (_MAX_TURN_SECONDS - _TURN_SECONDS) / len(self._busy_with_quick_calls() | {source})
+        return min(longest, _TURN_SECONDS + share)
+
+    def _busy_with_quick_calls(self) -> set[str]:
+        """Return the sources that a longer allowance would keep working, judged by this round and the last."""
+        used = [*self._used_seconds.items(), *self._last_used_seconds.items()]
+        calls = [*self._longest_calls.items(), *self._last_longest_calls.items()]
+        busy = {source for source, seconds in used if seconds >= _TURN_SECONDS}
+        slow = {source for source, seconds in calls if seconds >= _MAX_TURN_SECONDS}
+        return busy - slow

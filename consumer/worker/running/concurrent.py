@@ -167,11 +167,16 @@ class ConcurrentDispatcher(Dispatcher):
         if len(self._item_seconds) <= 1:  # the pool's average is that of the only source
             return {}
         owned_by_source = Counter(map(source_of, owned))
+        slow = {source for source, seconds in self._item_seconds.items() if seconds > self._prefetch_seconds()}
+        excluded: set[str] = set()
+        if sum(owned_by_source[source] for source in slow) > self._slots:  # a quiet source would wait behind each one
+            excluded = slow & self._fetcher.turns.not_quiet
         rooms = {}
         for source, seconds in self._item_seconds.items():
             room = self._slots + int(self._prefetch_seconds() / max(seconds, 1e-6)) - load
-            if not owned_by_source[source]:  # it joins the queue, however much the others have fetched ahead
-                room = max(room, 1)
+            if not owned_by_source[source]:
+                if source not in excluded:  # it joins the queue, however much the others have fetched ahead
+                    room = max(room, 1)
             elif self._consumer.has_key_order and load < self._slots:  # look further ahead, for other keys
                 room += min(owned_by_source[source], len(owned) - load)
             rooms[source] = room

@@ -1,6 +1,6 @@
 """The bounds of time sharing, on simulated time."""
 
-from itertools import accumulate, pairwise
+from itertools import accumulate, pairwise, product
 
 import pytest
 from hypothesis import example, given
@@ -14,6 +14,8 @@ QUICK_SECONDS = 0.002
 SLOW_SECONDS = 1.0
 #: The longest allowance.
 TURN_SECONDS = 1.0
+#: The shortest allowance, by which each further busy source prolongs a round.
+SHORT_TURN_SECONDS = 0.25
 #: The time to read and decode a page, which is no more divisible than a call.
 PAGE_SECONDS = 0.15
 #: With concurrency, events that were fetched before their calls were known to be slow wait this long for their release.
@@ -62,24 +64,27 @@ def waits(calls):
 
 
 def check_waits(calls, concurrency):
-    """A source with work waits for at most one turn and one call of each other source."""
+    """A source with work waits for a second, a quarter of a second for each further source, and one call of each."""
     longest_calls = {}
     for call in calls:
         longest_calls[call.source] = max(longest_calls.get(call.source, PAGE_SECONDS), call.end - call.start)
     for source, since, until in waits(calls):
         others = {call.source for call in calls if call.end >= since and call.start <= until} - {source}
-        limit = PAGE_SECONDS + sum(TURN_SECONDS + longest_calls[other] for other in others)
+        limit = PAGE_SECONDS + TURN_SECONDS + SHORT_TURN_SECONDS * (len(others) - 1)
+        limit += sum(longest_calls[other] for other in others)
         if concurrency > 1:
             limit += RELEASE_SECONDS
         assert until - since <= limit, f"{source} waited from {since:.2f} to {until:.2f}"
 
 
 def check_shares(calls, concurrency):
-    """Beside slow calls, a source with a backlog works for a second in each round.
+    """Beside slow calls, each round gives a source with a backlog a short turn and its part of the rest of a second.
 
-    A round gives a slow source one call per slot. With concurrency, the rounds of the slots overlap, so the second is
+    A round gives a slow source one call per slot. With concurrency, the rounds of the slots overlap, so the share is
     checked over every run of rounds, of which the first may be incomplete.
     """
+    quick = {call.source for call in calls if not is_slow(call)}
+    share = SHORT_TURN_SECONDS + (TURN_SECONDS - SHORT_TURN_SECONDS) / len(quick)
     for source in {call.source for call in calls if call.source.startswith("backlog")}:
         own = [call for call in calls if call.source == source]
         for slow_source in {call.source for call in calls if is_slow(call)}:
@@ -88,7 +93,7 @@ def check_shares(calls, concurrency):
             shortfall = 0.0
             for since, until in pairwise(rounds):
                 worked = sum(call.end - call.start for call in own if since <= call.start < until) / concurrency
-                shortfall = max(0.0, shortfall + TURN_SECONDS - PAGE_SECONDS - worked)
+                shortfall = max(0.0, shortfall + share - PAGE_SECONDS - worked)
                 assert shortfall <= (TURN_SECONDS if concurrency > 1 else 0), f"{source} fell behind at {until:.2f}"
 
 
@@ -115,6 +120,44 @@ SLOW_CALLS = st.lists(st.sampled_from([1.0, 2.0, 3.7, 10.0]), min_size=1, max_si
 @example(slow_seconds=[10.0], backlogs=1, queues=False)
 def test_every_source_gets_its_turn(slow_seconds, backlogs, queues, concurrency):
     check_bounds(mix_of(slow_seconds, backlogs, concurrency), concurrency, queues)
+
+
+@pytest.mark.parametrize("queues", [True, pytest.param(False, marks=pytest.mark.long)])
+@pytest.mark.parametrize("concurrency", [1, pytest.param(4, marks=pytest.mark.long)])
+@pytest.mark.parametrize(
+    ("slow", "busy", "quiet"),
+    [
+        (2, 2, 2),
+        pytest.param(20, 2, 2, marks=pytest.mark.long),
+        pytest.param(2, 20, 2, marks=pytest.mark.long),
+        pytest.param(2, 2, 20, marks=pytest.mark.long),
+        pytest.param(0, 20, 2, marks=pytest.mark.long),
+        pytest.param(20, 20, 20, marks=pytest.mark.extended),
+    ],
+)
+def test_quiet_source_does_not_wait_for_a_round(slow, busy, quiet, concurrency, queues):
+    slow_seconds = 2.0
+    mix = mix_of([slow_seconds] * slow, busy, concurrency)
+    first_round = slow * slow_seconds + busy * TURN_SECONDS  # in which the worker learns which sources are busy
+    for number, arrival in product(range(quiet), range(6)):
+        mix.append(Work(f"quiet-{number}", 1, QUICK_SECONDS, at=first_round + 2.3 * arrival + 0.11 * number))
+    calls = simulate(mix, concurrency=concurrency, queues=queues)
+    limit = TURN_SECONDS + (slow_seconds if slow else 0)
+    if concurrency > 1:
+        limit += RELEASE_SECONDS
+    assert max(call.start - call.due for call in calls if call.source.startswith("quiet")) <= limit
+    check_waits(calls, concurrency)
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("concurrency", [1, 4])
+@pytest.mark.parametrize("trickles", [2, 20])
+def test_steady_trickles_starve_no_backlog(trickles, concurrency):
+    """Together, the trickles could occupy the worker, although each of them often has no work."""
+    mix = mix_of([2.0], 2, concurrency)
+    for number, arrival in product(range(trickles), range(600 // trickles)):
+        mix.append(Work(f"trickle-{number}", concurrency, 0.05, at=3 + 0.05 * (arrival * trickles + number)))
+    check_waits(simulate(mix, concurrency=concurrency, queues=True), concurrency)
 
 
 OTHER_SOURCES = st.tuples(
