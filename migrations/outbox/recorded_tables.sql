@@ -460,6 +460,7 @@ DECLARE
     value text;
     key_values text[] := '{}';
     has_plain_key boolean := true;
+    mark text;
     label text;
     fields text := '';
 BEGIN
@@ -478,7 +479,10 @@ BEGIN
         INTO type, base USING p_row;
         form := "public"._outbox_type_form(type, base);
         value := format('to_json(r.%I%s)', name, form.json_casts);
-        IF NOT p_definition -> 'casts' ? entry.name AND "public"._outbox_has_json_cast(base) THEN
+        mark := NULL;
+        IF NOT "public"._outbox_has_json_cast(base) THEN
+            mark := "public"._outbox_mark(format('r.%I', name), base);
+        ELSIF NOT p_definition -> 'casts' ? entry.name THEN
             -- concat uses the type's output function, and no cast.
             value := format('to_json(CASE WHEN num_nulls(r.%1$I) = 0 THEN concat(r.%1$I) END)', name);
         END IF;
@@ -490,8 +494,13 @@ BEGIN
             same_key := concat_ws(' AND ', same_key, format(
                 'r.%1$I%2$s %3$s changed.c%4$s%2$s', name, form.key_cast, form.equals, entry.place));
         ELSE
-            label := concat(CASE WHEN fields <> '' THEN ',' END, to_json(entry.field), ':');
-            fields := fields || format('%L, coalesce(%s::text, %L), ', label, value, 'null');
+            label := concat(CASE WHEN fields <> '' THEN ',' END, to_json(entry.field));
+            IF mark IS NULL THEN
+                fields := fields || format('%L, ', label || ':');
+            ELSE
+                fields := fields || format('%L, %s, %L, ', label, mark, ':');
+            END IF;
+            fields := fields || format('coalesce(%s::text, %L), ', value, 'null');
         END IF;
     END LOOP;
     key := CASE
@@ -505,6 +514,53 @@ BEGIN
         same_key := format('%s AND %s = changed.key', same_key, key);
     END IF;
     payload := format($object$array_to_string(ARRAY['{', %s'}'], '')$object$, fields);
+END
+$$;
+
+-- Returns SQL for the mark between a field's name and its colon, or NULL if the type needs none. A mark tells a kept
+-- copy what JSON cannot express. It is whitespace, so that every other reader gets the same payload as without it.
+--
+-- one tab   The value has type json or jsonb, or is a one-dimensional array of those, and contains no SQL NULL.
+--           Other values of these two types need no mark, so only JSON null has one.
+-- two tabs  The field does not determine the value, so a copy must not store it as an array or a composite value.
+CREATE FUNCTION _outbox_mark(p_value text, p_base regtype) RETURNS text LANGUAGE plpgsql STABLE AS $$
+DECLARE
+    output regproc;
+    element_output regproc;
+    has_other_bounds text := format($bounds$strpos(replace(array_dims(%s), '[1:', ''), '[') > 0$bounds$, p_value);
+    is_ambiguous text := format('NOT "public"._outbox_survives_json(coalesce(%s, NULL))', p_value);
+BEGIN
+    IF p_base IN ('json'::regtype, 'jsonb'::regtype) THEN
+        RETURN format($mark$CASE WHEN %s_typeof(%s) = 'null' THEN chr(9) END$mark$,
+            (SELECT typname FROM pg_type WHERE oid = p_base), p_value);
+    END IF;
+    -- A domain has the output function of its base type.
+    SELECT t.typoutput, element.typoutput INTO output, element_output
+    FROM pg_type t LEFT JOIN pg_type element ON element.oid = t.typelem WHERE t.oid = p_base;
+    IF output NOT IN ('array_out'::regproc, 'record_out'::regproc) THEN
+        RETURN NULL;
+    ELSIF element_output IN ('json_out'::regproc, 'jsonb_out'::regproc) THEN
+        RETURN format(
+            'CASE WHEN array_ndims(%1$s) = 1 AND NOT %2$s AND num_nulls(VARIADIC %1$s) = 0 THEN chr(9) '
+            'WHEN %3$s THEN repeat(chr(9), 2) END', p_value, has_other_bounds, is_ambiguous);
+    ELSIF element_output NOT IN ('array_out'::regproc, 'record_out'::regproc) THEN
+        is_ambiguous := has_other_bounds;
+    END IF;
+    RETURN format('CASE WHEN %s THEN repeat(chr(9), 2) END', is_ambiguous);
+END
+$$;
+
+-- Returns whether parsing a value's JSON gives the value again. A composite type can change without a change of the
+-- table, so a recorder's statements must not name its attributes.
+CREATE FUNCTION _outbox_survives_json(p_value anyelement) RETURNS boolean
+LANGUAGE plpgsql STABLE STRICT AS $$
+BEGIN
+    RETURN concat(ROW(p_value)) = concat(json_populate_record(ROW(p_value), json_build_object('f1', p_value)));
+EXCEPTION
+    WHEN data_exception OR syntax_error THEN  -- the latter is from hstore
+        RETURN false;
+    WHEN OTHERS THEN  -- as from a domain's constraint, which says nothing about JSON and must not fail the write
+        RETURN NULL;
 END
 $$;
 
@@ -928,5 +984,6 @@ GRANT EXECUTE ON FUNCTION
     _outbox_list_key, _outbox_list_fields, _outbox_start, _outbox_write_entry_points, _outbox_add_triggers,
     _outbox_stop, _outbox_expressions, _outbox_column_name, _outbox_find_marker, _outbox_type_form, _outbox_can_read,
     _outbox_can_insert, _outbox_payload_limit, _outbox_refuse, _outbox_insert_events, _outbox_steps, _outbox_digest,
-    _outbox_body, _outbox_replace_recorder, _outbox_is_marked, _outbox_truncate, _outbox_next_version, _outbox_new_id
+    _outbox_body, _outbox_replace_recorder, _outbox_is_marked, _outbox_truncate, _outbox_next_version, _outbox_new_id,
+    _outbox_mark, _outbox_survives_json
 TO PUBLIC;
