@@ -7,35 +7,55 @@ Nothing is cached, so a migration of the table takes effect with the next transa
 
 from __future__ import annotations
 
+import hashlib
 from collections.abc import Sequence
 from typing import Final
 
 import msgspec
 import psycopg
 
+from consumer.copies.cascades import cascades_of, refuse_cascades
+from consumer.copies.columns import Column
 from consumer.copies.definition import KeptCopy
-from consumer.copies.layout import Column, Layout
+from consumer.copies.layout import Layout
 from consumer.copies.statements import Transaction, identifier, literal, query
 from consumer.ledger.statements import Connection
 from outbox.errors import SettingsError
 from outbox.text.exceptions import SafeError
 
-#: A subquery for the JSON of a `_Table`, or NULL. It takes no lock.
+#: A subquery for the JSON of a `_Table`, or NULL. It takes no lock. A domain over an array has no typelem.
 _DESCRIBE: Final = """(
     SELECT json_build_array(c.oid::bigint, c.relnamespace::regnamespace::text || '.' || quote_ident(c.relname), (
         SELECT coalesce(json_agg(json_build_array(
             attname, concat_ws(' ', attrelid, attnum, atttypid, atttypmod), format_type(atttypid, atttypmod),
-            (SELECT proname FROM pg_catalog.pg_proc p JOIN pg_catalog.pg_type t ON p.oid = typoutput
-             WHERE t.oid = atttypid),
-            (SELECT proname FROM pg_catalog.pg_proc p JOIN pg_catalog.pg_type t ON p.oid = typoutput
-             WHERE t.oid = (SELECT typelem FROM pg_catalog.pg_type WHERE oid = atttypid)),
+            (SELECT proname FROM pg_catalog.pg_proc WHERE oid = t.typoutput),
+            CASE WHEN t.typoutput = 'pg_catalog.array_out'::regproc THEN (
+                WITH RECURSIVE bases (base, element) AS (
+                    SELECT t.typbasetype, t.typelem
+                    UNION ALL SELECT typbasetype, typelem FROM bases JOIN pg_catalog.pg_type ON oid = base
+                )
+                SELECT proname FROM pg_catalog.pg_proc WHERE oid = (
+                    SELECT typoutput FROM pg_catalog.pg_type WHERE oid = (SELECT max(element) FROM bases))) END,
             array_position(conkey, attnum), attgenerated <> '' OR attidentity = 'a' AND attnum <> ALL (conkey),
-            attnotnull AND NOT atthasdef AND attidentity = ''
+            attnotnull AND NOT atthasdef AND attidentity = '',
+            (SELECT collisdeterministic FROM pg_catalog.pg_collation WHERE oid = attcollation) IS NOT FALSE
         ) ORDER BY attnum), '[]')
-        FROM pg_catalog.pg_attribute LEFT JOIN pg_catalog.pg_constraint ON conrelid = c.oid AND contype = 'p'
+        FROM pg_catalog.pg_attribute LEFT JOIN pg_catalog.pg_constraint ON conrelid = c.oid AND contype = 'p',
+            LATERAL (
+                SELECT typoutput, typbasetype, typelem FROM pg_catalog.pg_type WHERE oid = atttypid OFFSET 0) t
         WHERE attrelid = c.oid AND attnum > 0 AND NOT attisdropped),
-        relhastriggers OR relhasrules OR relhassubclass)::text
+        relhastriggers OR relhasrules OR relhassubclass, {is_source})::text
     FROM pg_catalog.pg_class c WHERE {relation} AND relkind IN ('r', 'p'))"""
+
+#: Whether the table ``c`` is recorded into the topic; see ``migrations/outbox/recorded_tables.sql``. A clone has the
+#: triggers, but not the marker. A recording of 0.6.0 has no marker, and its trigger's first argument is the topic.
+_IS_SOURCE: Final = """EXISTS (
+    SELECT FROM pg_catalog.pg_trigger WHERE tgrelid = c.oid AND NOT tgisinternal AND CASE
+        WHEN strpos(tgfoid::regproc::text, {recorder}) > 0 THEN EXISTS (
+            SELECT FROM pg_catalog.pg_statistic_ext
+            WHERE stxrelid = coalesce(pg_partition_root(c.oid), c.oid) AND starts_with(stxname, {recorder}))
+        ELSE tgname = 'outbox_changes' AND position(convert_to({topic}, 'UTF8') || decode('00', 'hex') IN tgargs) = 1
+    END)"""
 
 _ACCESS: Final = """
     SELECT current_user::text AS role,
@@ -53,6 +73,7 @@ class _Table(msgspec.Struct, array_like=True, frozen=True):
     name: str
     columns: list[Column]
     may_have_triggers: bool
+    is_source: bool
 
 
 def describing(copy: KeptCopy, qualified_name: str | None = None) -> str:
@@ -61,9 +82,12 @@ def describing(copy: KeptCopy, qualified_name: str | None = None) -> str:
     Args:
         qualified_name: `Layout.name`, for a connection that lacks the application's search path and privileges.
     """
-    if qualified_name is None:
-        return _DESCRIBE.format(relation=f"c.oid = to_regclass({literal(copy.table)})")
-    return _DESCRIBE.format(relation=_has_name(literal(qualified_name)))
+    relation = f"c.oid = to_regclass({literal(copy.table)})"
+    if qualified_name is not None:
+        relation = _has_name(literal(qualified_name))
+    recorder = "_outbox_recording_" + hashlib.sha256(copy.topic.encode()).hexdigest()[:16]  # _outbox_recorder_name
+    is_source = _IS_SOURCE.format(recorder=literal(recorder), topic=literal(copy.topic))
+    return _DESCRIBE.format(relation=relation, is_source=is_source)
 
 
 def crash_mark(name: str) -> str:
@@ -111,17 +135,23 @@ def cascading_tables(connection: Connection, name: str) -> list[str]:
     return [table for (table,) in query(connection, statement)]
 
 
-def parse_layout(copy: KeptCopy, description: str | None) -> Layout:
-    """Return the layout for a result of `describing`.
+def parse_layout(copy: KeptCopy, description: str | None, schema: str | None = None) -> Layout:
+    """Return the layout for a result of `describing`. For `schema`, see `Layout.schema`.
 
     Raises:
-        SettingsError: The table, its primary key or a listed column is missing.
+        SettingsError: The table, its primary key or a listed column is missing, or the table is the copy's source.
     """
     if description is None:
         raise SettingsError(
             f"table {copy.table} does not exist or is not a table; create it with the source's primary key"
         )
     table = msgspec.json.decode(description, type=_Table)
+    if table.is_source:
+        raise SettingsError(
+            f"table {table.name} is recorded into topic {copy.topic}, so it is the source, and a copy would overwrite "
+            "its rows with older ones; check the database's URL and the table's name. Only if this database is a "
+            "clone that has become the consumer's, call outbox_stop_recording for the table in it"
+        )
     key = sorted((column for column in table.columns if column.key_place), key=lambda column: column.key_place or 0)
     if not key:
         raise SettingsError(f"table {table.name} has no primary key; give it that of the source")
@@ -137,7 +167,8 @@ def parse_layout(copy: KeptCopy, description: str | None) -> Layout:
             raise SettingsError(f"table {table.name} has no column {name!r} to copy into; it has {', '.join(writable)}")
     copied = {field: writable[name] for name, field in fields.items() if not writable[name].key_place}
     others = [column for name, column in writable.items() if not column.key_place and name not in fields]
-    return Layout(table.oid, table.name, key, copied, others, table.may_have_triggers)
+    copies = [each.table for each in copy.all_copies]
+    return Layout(table.oid, table.name, key, copied, others, table.may_have_triggers, schema, copies)
 
 
 def read_layout(connection: Connection, copy: KeptCopy) -> Layout:
@@ -172,7 +203,7 @@ def check_table(connection: Connection, copy: KeptCopy) -> Layout:
 def check_copies(
     consumer: str, copies: Sequence[KeptCopy], transaction: Transaction
 ) -> tuple[dict[KeptCopy, str], dict[KeptCopy, SettingsError]]:
-    """Return the qualified name of each copy that passes `check_table`, and the error of each other one.
+    """Return the qualified name of each copy that passes `check_table` and `refuse_cascades`, and the others' errors.
 
     Raises:
         SettingsError: Two copies have the same table.
@@ -184,13 +215,15 @@ def check_copies(
     for copy in copies:
         try:
             with transaction() as connection:
-                name = check_table(connection, copy).name
+                layout = check_table(connection, copy)
+                [(cascades,)] = query(connection, f"SELECT {cascades_of(layout.oid, layout.copies)}")
+                refuse_cascades(connection, layout.name, cascades)
         except SettingsError as error:
             errors[copy] = SettingsError(f"{subject}: {error}")
         except psycopg.Error as error:
             errors[copy] = SettingsError(f"{subject}: table {copy.table}: {SafeError(error).summary()}")
         else:
-            if name in tables.values():
-                raise SettingsError(f"{subject}: table {name} is a copy of two topics")
-            tables[copy] = name
+            if layout.name in tables.values():
+                raise SettingsError(f"{subject}: table {layout.name} is a copy of two topics")
+            tables[copy] = layout.name
     return tables, errors

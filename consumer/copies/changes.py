@@ -6,6 +6,7 @@ from collections import defaultdict
 from collections.abc import Collection, Iterable, Mapping, Sequence
 
 from consumer.copies.definition import KeptCopy
+from consumer.copies.forms import adopt_rows
 from consumer.copies.layout import Layout
 from consumer.copies.planning import check_key
 from consumer.copies.rows import Change, write_rows
@@ -23,24 +24,38 @@ def apply_changes(copy: KeptCopy, ledger: Ledger, connection: Connection, events
 
     Raises:
         Reject: An event is not from a recorded table.
-        HandlerMisuse: The table no longer fits the copy's definition.
+        HandlerMisuse: The table no longer fits the copy's definition, or must not be a copy.
+        ValueError: A column cannot hold a value exactly.
     """
-    copies = Copies(ledger.consumer, ledger.schema)
     try:
-        layout, marks = copies.read_for_writing(connection, copy)
-        for each in marks.values():
-            check_key(layout, each.source)
+        _apply(copy, Copies(ledger.consumer, ledger.schema), connection, events)
     except SettingsError as error:  # the worker keeps running, and the events are retried
         raise HandlerMisuse(str(error)) from None
+
+
+def _apply(copy: KeptCopy, copies: Copies, connection: Connection, events: Sequence[Envelope]) -> None:
+    layout, marks = copies.read_for_writing(connection, copy)
+    for each in marks.values():
+        check_key(layout, each.source)
     newest = _since_floors(copy, newest_by_key(copy, events), marks)
     if not newest:
         return
-    keys = [event.key or "" for event in newest]
-    versions = [event.version or 0 for event in newest]
-    superseded = CopyVersions(connection, copies, copy.topic, layout).advance(keys, versions)
-    current = [event for place, event in enumerate(newest) if place not in superseded]
-    for outbox, fields in write_events(connection, copy, layout, current):
+    versions = CopyVersions(connection, copies, copy.topic, layout)
+    standing = versions.advance([event.key or "" for event in newest], [event.version or 0 for event in newest])
+    current = {place: event for place, event in enumerate(newest) if place not in standing.superseded}
+    if standing.other_forms:
+        keys = _keys_by_form(copy, current, standing.other_forms)
+        deleted = {event.key or "" for event in current.values() if event.type != copy.saved_type}
+        adopt_rows(connection, layout, versions, keys, unused_up_to=0, deleted=deleted)
+    for outbox, fields in write_events(connection, copy, layout, current.values()):
         copies.keep_complete(connection, copy.topic, outbox, marks[outbox], layout.identities(fields))
+
+
+def _keys_by_form(copy: KeptCopy, events: Mapping[int, Envelope], other_forms: Mapping[int, str]) -> dict[str, str]:
+    """Choose the newest event for each row. A change of form has one version for its deletion and its save."""
+    places = [place for place in other_forms if place in events]
+    places.sort(key=lambda place: (events[place].version, events[place].type == copy.saved_type))
+    return {other_forms[place]: events[place].key or "" for place in places}
 
 
 def write_events(connection: Connection, copy: KeptCopy, layout: Layout, events: Iterable[Envelope]) -> list[_Shape]:

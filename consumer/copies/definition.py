@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import dataclasses
 import re
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
@@ -25,15 +26,19 @@ class KeptCopy:
     Attributes:
         table: Its name as in SQL.
         fields: The field of each listed column. None if every column has the field of the same name.
+        all_copies: The consumer's own list, which also has the copies that are defined later.
     """
 
     table: str
     topic: str
     type: str
     fields: Mapping[str, str] | None = None
+    all_copies: Sequence[KeptCopy] = dataclasses.field(default=(), repr=False)
 
     @classmethod
-    def of(cls, table: object, topic: str, type: str, columns: Iterable[str] | None) -> KeptCopy:
+    def of(
+        cls, table: object, topic: str, type: str, columns: Iterable[str] | None, all_copies: Sequence[KeptCopy] = ()
+    ) -> KeptCopy:
         """Check the arguments of `Consumer.keep_copy`, or raise SettingsError."""
         if not isinstance(type, str) or not type:
             raise SettingsError(
@@ -41,7 +46,7 @@ class KeptCopy:
             )
         if type.endswith((".saved", ".deleted")):
             raise SettingsError(f"type {type!r} must omit the suffix, which events add")
-        return cls(_name_of(table), topic, type, None if columns is None else _fields_of(columns))
+        return cls(_name_of(table), topic, type, None if columns is None else _fields_of(columns), all_copies)
 
     @property
     def saved_type(self) -> str:

@@ -7,13 +7,15 @@ A LIMIT tells the planner how many rows a statement has, so that it looks them u
 
 from __future__ import annotations
 
-from collections.abc import Collection, Sequence
+from collections.abc import Collection, Mapping, Sequence
 
 import msgspec
 
-from consumer.copies.layout import Column, Layout
+from consumer.copies.cascades import cascades_of, refuse_cascades
+from consumer.copies.columns import Column
+from consumer.copies.layout import Layout, converted_rows
+from consumer.copies.payloads import Payloads
 from consumer.copies.statements import identifier, query
-from consumer.ledger.bound_values import bound
 from consumer.ledger.statements import Connection
 
 
@@ -39,16 +41,40 @@ def write_rows(
 
     Returns:
         The keys of the rows that were ``extra``, ``missing`` or ``different``.
+
+    Raises:
+        ValueError: A column cannot hold a value exactly. The caller must roll back.
+        SettingsError: See `refuse_cascades`. The caller must roll back.
     """
     written = {}
     if deletions := [change.key for change in changes if not change.payload]:
-        [(deleted,)] = query(connection, _delete_statement(layout, deletions))
+        [(deleted, altered, cascades)] = query(connection, _delete_statement(layout, deletions))
+        layout.reject_altered(altered)
+        refuse_cascades(connection, layout.name, cascades)
         written["extra"] = [deletions[place] for place in parse_places(deleted)]
     if saves := [change for change in changes if change.payload]:
-        [(inserted, updated)] = query(connection, _save_statement(layout, saves, fields))
+        [(inserted, updated, altered)] = query(connection, _save_statement(layout, saves, fields))
+        layout.reject_altered(altered)
         written["missing"] = [saves[place].key for place in parse_places(inserted)]
         written["different"] = [saves[place].key for place in parse_places(updated)]
     return written
+
+
+def rewrite_keys(connection: Connection, layout: Layout, keys: Mapping[str, str]) -> list[str]:
+    """Replace each key with an equal one that has another form, and return the new keys of the rows that exist."""
+    new_keys = list(keys.values())
+    names = zip(layout.key, layout.key_names(), strict=True)
+    assignments = [f"{column.quoted} = given.{name}" for column, name in names if column.has_several_forms]
+    statement = f"""
+        WITH updated AS (
+            UPDATE {layout.name} c SET {", ".join(assignments)}
+            FROM ({layout.key_rows(list(keys))}) g JOIN ({layout.key_rows(new_keys)}) given USING (place)
+            WHERE {layout.same_key("c")} RETURNING g.place
+        )
+        SELECT string_agg(place::text, ' ') FROM updated
+    """
+    [(updated,)] = query(connection, statement)
+    return [new_keys[place] for place in parse_places(updated)]
 
 
 def parse_places(text: str | None) -> list[int]:
@@ -56,48 +82,47 @@ def parse_places(text: str | None) -> list[int]:
     return list(map(int, text.split())) if text else []
 
 
-def payloads_of(changes: Sequence[Change]) -> str:
-    """Return a `bound` JSON array. It is large, so it belongs in the outermost string, where it is copied only once."""
-    return bound(f"[{','.join([change.payload for change in changes if change.payload])}]")
+def payloads_of(layout: Layout, changes: Sequence[Change], fields: Collection[str]) -> Payloads:
+    return Payloads(layout, [change.payload for change in changes if change.payload and fields], fields)
 
 
-def compared_rows(layout: Layout, changes: Sequence[Change], fields: Collection[str]) -> str:
-    """Return a query for each change's key (k0, k1, …), values (v0, v1, …), place from 0, and ``is_different``.
+def compared_rows(layout: Layout, changes: Sequence[Change], payloads: Payloads) -> str:
+    """Return `converted_rows` for each change's key (k0, k1, …) and values (v0, v1, …), with ``is_different``.
 
-    That is NULL if the row is missing. The statement must define ``payloads`` as a query for `payloads_of`.
+    That is NULL if the row is missing. The statement must define ``payloads`` as a query for `Payloads.array`.
     """
-    columns = _columns(layout, fields)
-    keys = layout.key_names()
+    columns = _columns(payloads)
+    conversions = {column: payloads.conversion(column, name) for name, column in columns.items()}
     sources = [layout.key_records([change.key for change in changes])]
     if columns:
-        types = [f"{identifier(field)} {each.field_type}" for field, each in layout.copied.items() if field in fields]
+        types = [f"{identifier(field)} {conversions[each].parsed_type}" for field, each in payloads.columns.items()]
         sources.append(f"json_to_recordset((TABLE payloads)) AS ({', '.join(types)})")
-    values = [f"{column.value(value)} AS {value}" for value, column in columns.items()]
+    names = [*layout.key_names(), *columns]
+    rows = converted_rows(sources, names, layout.key_conversions() | conversions, len(changes))
     stored = ", ".join(f"c.{column.quoted}" for column in columns.values())
     given = ", ".join(f"g.{value}" for value in columns)
     return f"""
         SELECT g.*, (
             SELECT record_image_ne(ROW({stored}), ROW({given})) FROM {layout.name} c WHERE {layout.same_key("c")}
         ) AS is_different
-        FROM (
-            SELECT {", ".join(keys + values)}, place - 1 AS place
-            FROM ROWS FROM ({", ".join(sources)}) WITH ORDINALITY AS parsed ({", ".join([*keys, *columns])}, place)
-            LIMIT {len(changes)}) g"""
+        FROM ({rows}) g"""
 
 
-def _columns(layout: Layout, fields: Collection[str]) -> dict[str, Column]:
-    """Return the columns that these fields set, by their names in `compared_rows`."""
-    columns = [column for field, column in layout.copied.items() if field in fields]
-    return {f"v{place}": column for place, column in enumerate(columns)}
+def _columns(payloads: Payloads) -> dict[str, Column]:
+    """Return the columns that the payloads set, by their names in `compared_rows`."""
+    return {f"v{place}": column for place, column in enumerate(payloads.columns.values())}
 
 
 def _delete_statement(layout: Layout, keys: Sequence[str]) -> str:
+    """The statement's lock keeps a foreign key to the table from being added between its check and the deletion."""
+    cascades = "NULL"
+    if layout.schema is not None:  # a rehearsal does not know the copies of other consumers
+        cascades = cascades_of(layout.oid, layout.copies)
     return f"""
-        WITH deleted AS (
-            DELETE FROM {layout.name} c USING ({layout.key_rows(keys)}) g
-            WHERE {layout.same_key("c")} RETURNING g.place
+        WITH given AS MATERIALIZED ({layout.key_rows(keys)}), deleted AS (
+            DELETE FROM {layout.name} c USING given g WHERE {layout.same_key("c")} RETURNING g.place
         )
-        SELECT string_agg(place::text, ' ') FROM deleted
+        SELECT string_agg(place::text, ' '), (SELECT min(altered) FROM given), {cascades} FROM deleted
     """
 
 
@@ -106,7 +131,8 @@ def _save_statement(layout: Layout, changes: Sequence[Change], fields: Collectio
 
     An upsert would fail for an existing row that has a NOT NULL column whose field did not arrive.
     """
-    columns = _columns(layout, fields)
+    payloads = payloads_of(layout, changes, fields)
+    columns = _columns(payloads)
     updated = "SELECT WHERE false"
     if columns:
         assignments = ", ".join(f"{column.quoted} = g.{value}" for value, column in columns.items())
@@ -115,14 +141,14 @@ def _save_statement(layout: Layout, changes: Sequence[Change], fields: Collectio
             WHERE g.is_different AND {layout.same_key("c")} RETURNING true"""
     names = ", ".join(column.quoted for column in (*layout.key, *columns.values()))
     return f"""
-        WITH payloads AS (SELECT {payloads_of(changes)}::json
-        ), compared AS MATERIALIZED ({compared_rows(layout, changes, fields)}
+        WITH payloads AS (SELECT {payloads.array()}
+        ), compared AS MATERIALIZED ({compared_rows(layout, changes, payloads)}
         ), updated AS ({updated}
         ), inserted AS (
             INSERT INTO {layout.name} ({names}) OVERRIDING SYSTEM VALUE
             SELECT {", ".join([*layout.key_names(), *columns])} FROM compared WHERE is_different IS NULL
         )
         SELECT string_agg(place::text, ' ') FILTER (WHERE is_different IS NULL),
-            string_agg(place::text, ' ') FILTER (WHERE is_different)
+            string_agg(place::text, ' ') FILTER (WHERE is_different), min(altered)
         FROM compared
     """

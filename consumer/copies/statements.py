@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from contextlib import AbstractContextManager
-from typing import Any, Concatenate, ParamSpec, Protocol, TypeVar
+from typing import Any, Concatenate, Final, ParamSpec, Protocol, TypeVar
 
 import msgspec
 import psycopg
@@ -20,6 +20,15 @@ from consumer.ledger.statements import ApplicationConnection, Connection, uncach
 
 #: See `Processor.transaction`.
 Transaction = Callable[[], AbstractContextManager[Connection]]
+
+#: Consumers of one database can have their tables in different schemas.
+_LEDGER_SCHEMAS: Final = """
+    SELECT nspname::text FROM pg_catalog.pg_class c JOIN pg_catalog.pg_namespace n ON n.oid = relnamespace
+    WHERE relname = 'consumer_copies' AND relkind = 'r'
+        AND has_schema_privilege(n.oid, 'USAGE') AND has_table_privilege(c.oid, 'SELECT')
+        AND EXISTS (SELECT FROM pg_catalog.pg_attribute WHERE attrelid = c.oid AND attname = 'fit')
+    ORDER BY 1
+"""
 
 _P = ParamSpec("_P")
 _T = TypeVar("_T")
@@ -38,6 +47,11 @@ def query(connection: Connection | ApplicationConnection, statement: str) -> lis
     with uncached(connection):
         cursor = psycopg.RawCursor(connection, row_factory=tuple_row).execute(*as_parameters(statement))
     return cursor.fetchall() if cursor.description else []
+
+
+def ledger_schemas(connection: Connection) -> list[str]:
+    """Return the schemas in which the role can read ``consumer_copies``."""
+    return [schema for (schema,) in query(connection, _LEDGER_SCHEMAS)]
 
 
 def identifier(*names: str) -> str:

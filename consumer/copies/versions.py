@@ -23,8 +23,11 @@ from consumer.ledger.statements import Connection, ConsumerQueries, number_array
 from consumer.ledger.versions import SHARED
 
 #: `Suspect.fault`, from a row of `compared_rows`.
-_FAULT_OF_SAVE: Final = "CASE WHEN is_different IS NULL THEN 'missing' WHEN is_different THEN 'different' END"
+_FAULT_OF_SAVE: Final = """
+    CASE WHEN is_different OR other_form IS NOT NULL THEN 'different' WHEN is_different IS NULL THEN 'missing' END"""
 _FAULT_OF_DELETION: Final = "CASE WHEN is_different IS NOT NULL THEN 'extra' END"
+#: `Standing.other_forms`, from the rows of `CopyVersions._parsed`.
+_OTHER_FORMS: Final = "json_object_agg(place, other_form) FILTER (WHERE other_form IS NOT NULL)::text"
 
 
 class Standing(NamedTuple):
@@ -32,11 +35,13 @@ class Standing(NamedTuple):
 
     Attributes:
         superseded: The copy has a newer version.
-        unreached: The copy had not reached the entry's own version.
+        unreached: The copy had not reached the entry's own version. Only `list_entries` finds these.
+        other_forms: The key of the entry's row, if that has another form; see `forms`.
     """
 
     superseded: set[int]
     unreached: set[int]
+    other_forms: dict[int, str]
 
 
 class Suspect(NamedTuple):
@@ -46,12 +51,14 @@ class Suspect(NamedTuple):
         key: In the form of `keys_after`.
         fault: ``missing``, ``different`` or ``extra``. None if the row is equal.
         version: That of the row, or 0.
+        other_form: As in `Standing`.
     """
 
     entry: Change
     key: str
     fault: str | None
     version: int
+    other_form: str | None
 
 
 class Examined(NamedTuple):
@@ -61,27 +68,32 @@ class Examined(NamedTuple):
     deleted: list[str]
     suspects: list[Suspect]
 
+    def saved_rows(self) -> list[str]:
+        """Return `saved`, with each key in the form that its row has."""
+        other_forms = {each.key: each.other_form for each in self.suspects if each.other_form is not None}
+        return [other_forms.get(key, key) for key in self.saved]
+
 
 class CopyVersions:
-    """The statements for one copy in one transaction."""
+    """The statements for one copy in one transaction. They raise ValueError as in `Layout.reject_altered`."""
 
     def __init__(self, connection: Connection, ledger: ConsumerQueries, topic: str, layout: Layout) -> None:
         self._connection = connection
         self._layout = layout
-        self._schema = ledger.schema
         self._table = identifier(ledger.schema, "entity_versions")
         self._topic = topic
         self._scope = _scope(ledger.consumer, topic)
 
-    def advance(self, keys: Sequence[str], versions: Sequence[int]) -> set[int]:
-        """Lock and raise the versions of distinct keys. Return the places of those that have a newer version."""
+    def advance(self, keys: Sequence[str], versions: Sequence[int]) -> Standing:
+        """Lock the versions of distinct keys, and raise those that are not newer."""
         given = self._parsed(keys, versions)
         statement = f"""
             WITH given AS MATERIALIZED ({given}), advanced AS ({self._upsert("version", "true")})
-            SELECT string_agg(place::text, ' ') FROM given WHERE key NOT IN (TABLE advanced)
+            SELECT string_agg(place::text, ' ') FILTER (WHERE key NOT IN (TABLE advanced)), NULL,
+                {_OTHER_FORMS}, min(altered)
+            FROM given
         """
-        [(superseded,)] = query(self._connection, statement)
-        return set(parse_places(superseded))
+        return self._standing(statement)
 
     def list_entries(self, entries: Sequence[Change], floor: int) -> Standing:
         """Like `advance`, for a snapshot. A row that it lists gets at least its floor, which marks the row as listed.
@@ -101,11 +113,17 @@ class CopyVersions:
             ), inserted AS ({self._insert("target", "is_new")}
             ), advanced AS ({self._upsert("target", "NOT is_new")})
             SELECT string_agg(place::text, ' ') FILTER (WHERE NOT is_new AND key NOT IN (TABLE advanced)),
-                string_agg(place::text, ' ') FILTER (WHERE version > 0 AND version > {self._stored("given.key")})
+                string_agg(place::text, ' ') FILTER (WHERE version > 0 AND version > {self._stored("given.key")}),
+                {_OTHER_FORMS}, min(altered)
             FROM given
         """
-        [(superseded, unreached)] = query(self._connection, statement)
-        return Standing(set(parse_places(superseded)), set(parse_places(unreached)))
+        return self._standing(statement)
+
+    def _standing(self, statement: str) -> Standing:
+        [(superseded, unreached, other_forms, altered)] = query(self._connection, statement)
+        self._layout.reject_altered(altered)
+        forms = msgspec.json.decode(other_forms or "{}", type=dict[int, str])
+        return Standing(set(parse_places(superseded)), set(parse_places(unreached)), forms)
 
     def examine(self, entries: Sequence[Change], fields: Collection[str]) -> Examined:
         """Compare entries with their rows. A row and its version are read in one snapshot, and nothing is locked."""
@@ -122,16 +140,20 @@ class CopyVersions:
             return [], []
         layout = self._layout
         stored = self._stored("given.key")
+        payloads = payloads_of(layout, entries, fields)
         statement = f"""
-            WITH payloads AS (SELECT {payloads_of(entries)}::json)
-            SELECT to_json(array_agg(key))::text, json_agg(json_build_array(place, key, fault, {stored}))
-                FILTER (WHERE fault IS NOT NULL OR version > 0 AND version > {stored})::text
+            WITH payloads AS (SELECT {payloads.array()})
+            SELECT to_json(array_agg(key))::text, json_agg(json_build_array(place, key, fault, {stored}, other_form))
+                FILTER (WHERE fault IS NOT NULL OR version > 0 AND version > {stored})::text, min(altered)
             FROM (
-                SELECT {layout.key_text(layout.key_names(), self._schema)} AS key, place, {fault} AS fault,
+                SELECT {layout.key_text(layout.key_names())} AS key, place, {fault} AS fault, other_form, altered,
                     ({_array([entry.version for entry in entries])})[place + 1] AS version
-                FROM ({compared_rows(layout, entries, fields)} OFFSET 0) compared) given
+                FROM (
+                    SELECT *, CASE WHEN is_different IS NULL THEN {layout.other_form()} END AS other_form
+                    FROM ({compared_rows(layout, entries, payloads)} OFFSET 0) g OFFSET 0) compared) given
         """
-        [(keys, suspects)] = query(self._connection, statement)
+        [(keys, suspects, altered)] = query(self._connection, statement)
+        layout.reject_altered(altered)
         found = msgspec.json.decode(suspects or "[]")
         return msgspec.json.decode(keys), [Suspect(entries[place], *rest) for place, *rest in found]
 
@@ -142,7 +164,7 @@ class CopyVersions:
         condition = "true" if key is None else layout.follows("c", key)
         statement = f"""
             SELECT to_json(ARRAY(
-                SELECT {layout.key_text(columns, self._schema)} FROM {layout.name} c
+                SELECT {layout.key_text(columns)} FROM {layout.name} c
                 WHERE {condition} ORDER BY {", ".join(columns)} LIMIT {limit}))::text
         """
         [(keys,)] = query(self._connection, statement)
@@ -167,13 +189,12 @@ class CopyVersions:
         return keys
 
     def _parsed(self, keys: Sequence[str], versions: Sequence[int]) -> str:
-        """Return a query for each key, its version and its place."""
+        """Return a query for each key's text, version, place and `Layout.other_form`, and ``altered``."""
         layout = self._layout
-        names = layout.key_names()
         return f"""
-            SELECT {layout.key_text(names, self._schema)} AS key, version, place - 1 AS place
-            FROM ROWS FROM ({layout.key_records(keys)}, unnest({_array(versions)}))
-                WITH ORDINALITY AS changes ({", ".join(names)}, version, place)"""
+            SELECT {layout.key_text(layout.key_names())} AS key, ({_array(versions)})[place + 1] AS version, place,
+                {layout.other_form()} AS other_form, altered
+            FROM ({layout.key_rows(keys)}) g"""
 
     def _insert(self, version: str, condition: str) -> str:
         return f"""

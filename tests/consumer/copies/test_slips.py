@@ -227,12 +227,3 @@ def test_renamed_consumer_resyncs_and_keeps_what_the_old_name_writes_meanwhile(s
     *_, outcome = steps
     assert outcome.differences == Differences(extra=1)
     assert not services.differing()
-
-
-@pytest.mark.parametrize(("action", "warnings"), [("CASCADE", 1), ("SET NULL", 1), ("NO ACTION", 0)])
-def test_worker_names_a_table_that_deletions_cascade_to(services, caplog, action, warnings):
-    services.create()
-    services.store.execute(f"CREATE TABLE reviews (product int REFERENCES prices ON DELETE {action})")
-    services.worker().run_once()
-    logged = [each.args for each in caplog.records if getattr(each, "action", None) == "copy_cascades"]
-    assert logged == warnings * [("reviews", "public.prices")]

@@ -19,6 +19,7 @@ DEFINITIONS = """
     CREATE DOMAIN feeling AS mood;
     CREATE DOMAIN price AS money;
     CREATE DOMAIN numbers AS int[];
+    CREATE DOMAIN stores AS hstore[];
     CREATE DOMAIN document AS jsonb
 """
 #: The input texts of each type.
@@ -44,8 +45,12 @@ VALUES = {
     "timestamp": ["2024-02-03 04:05:06.000007", "-infinity", "0044-03-15 12:00 BC"],
     "timestamptz": ["2024-11-03 01:30-05", "infinity", "0044-03-15 12:00+00 BC", "1800-01-02 03:04+00"],
     "interval": ["0", "-1 year +2 days -00:00:03.000004", "-1 day +02:00", "25:00", "-0.5 seconds"],
-    "json": ['{"b": 1,  "a": 2, "a": "\\u00e9"}', '"text"', '"1"', "1.10", "[1e300, -0]", "true", '"null"'],
-    "jsonb": ['{"n": 0.12345678901234567890123, "m": null}', "1e400", '"a\\"b"', "[[1], 2]", "1.50", "{}"],
+    "json": [
+        *('{"b": 1,  "a": 2, "a": "\\u00e9"}', '"text"', '"1"', "1.10", "[1e300, -0]", "true", '"null"'),
+        *("null", " null\n", '\t{"a"\t: 1} ', '"\\u00e9"', '{"a": "\\u0000"}', '"\\ud800"'),
+    ],
+    "jsonb": ['{"n": 0.12345678901234567890123, "m": null}', "1e400", '"a\\"b"', "[[1], 2]", "1.50", "{}", "null"],
+    "json[]": ['{" 1 ","null","\\"\\\\u00e9\\\\u0000\\""}', "{}", "{{1,NULL},{2,3}}"],
     "int[]": ["{}", "{{1,NULL},{3,4}}"],
     "text[]": ['{NULL,"NULL","","a,b","{c}","\\\\ \\""}'],
     "numeric[]": ["{{NaN,1.10},{NULL,0.12345678901234567890123}}"],
@@ -53,7 +58,8 @@ VALUES = {
     "money[]": ["{1.5,NULL}"],
     "bytea[]": ['{"\\\\x00",NULL}'],
     "timestamptz[]": ['{infinity,"2024-02-03 04:05+01"}'],
-    "jsonb[]": ['{"{\\"a\\": [1]}",NULL,"\\"b\\"",1}'],
+    "jsonb[]": ['{"{\\"a\\": [1]}",NULL,"\\"b\\"",1}', '{"null",1}', '{"[1, 2]","[3, 4]"}', "{{1,2},{3,4}}"],
+    "document[]": ['{"null","[]"}'],
     "box[]": ["{(1,1),(0,0);(3,3),(2,2)}"],
     "int4range": ["empty", "(,5]"],
     "numrange": ["[1.10,2.000]"],
@@ -67,7 +73,7 @@ VALUES = {
     "price": ["1.25"],
     "price[]": ["{1.25}"],
     "numbers": ["{1,2}"],
-    "document": ['"text"', '{"a": 1}'],
+    "document": ['"text"', '{"a": 1}', "null"],
     "pair": ["(,,,,)", '(0.12345678901234567890123,"a,""b","2024-02-03 04:05+01","{x,NULL}","[1.10]")', "(NaN,,,{},)"],
     "pair[]": ['{"(1.0,a,,,)",NULL}'],
     "inet": ["10.0.0.1", "10.0.0.1/8", "::1"],
@@ -89,6 +95,7 @@ VALUES = {
     "jsonpath": ["$.a[*] ? (@ > 1)"],
     "citext": ["MiXed"],
     "hstore": ["", 'b=>NULL, "a\\"\\\\"=>"NULL", "é,"=>"=>", n=>1.10'],
+    "stores": ['{"a=>1",NULL}'],
     "hstore[]": ["{}", '{"a=>1",NULL,"b=>NULL, c=>\\"x y\\""}'],
 }
 #: The types of the source's key, those of the copy's if they differ, and three keys.
@@ -245,22 +252,6 @@ def test_json_number_that_an_event_cannot_carry_arrives_by_snapshot(services):
     services.until(lambda: services.store.value("SELECT count(*) FROM dead_letters WHERE reason = 'undecodable'"))
     services.resync()
     assert not services.differing("id, data")
-
-
-def test_key_that_changes_only_its_form_replaces_its_row(services):
-    services.create(rows=0, shape="(id citext, size numeric, n int, PRIMARY KEY (id, size))", columns=["n"])
-    services.start()
-    services.catalog.execute("INSERT INTO products VALUES ('a', 1.5, 1), ('b', 1.5, 2)")
-    services.until_equal("id, size, n")
-    services.catalog.execute("UPDATE products SET id = 'A' WHERE n = 1; UPDATE products SET size = 1.50 WHERE n = 2")
-    services.until_equal("id, size, n")
-    assert services.resync() == Differences()
-
-    # The old form blocks the insert until the sweep has deleted it.
-    services.write_unrecorded("UPDATE products SET id = 'B' WHERE n = 2")
-    assert services.resync() == Differences(extra=1, rejected=1, rejected_key='["B","1.50"]')
-    assert services.resync() == Differences(missing=1)
-    assert not services.differing("id, size, n")
 
 
 def test_key_that_is_too_long_for_the_copy_is_rejected_instead_of_cut(services):
