@@ -7,8 +7,9 @@ from typing import Final
 
 from msgspec.structs import replace
 
+from consumer.copies.columns import Column
 from consumer.copies.definition import KeptCopy
-from consumer.copies.layout import Column, Layout
+from consumer.copies.layout import Layout
 from consumer.copies.permits import may_follow_migration
 from consumer.copies.phases import Resync, Rollout, restarted, without_deleting
 from consumer.copies.state import Fit, State

@@ -303,8 +303,7 @@ class Runner:
 
     def _list_rejected(self, comparer: Comparer, entry: Change) -> Sequence[str]:
         """Protect the entry's row from the sweep, and return any key for `ListedKeys`."""
-        comparer.versions.list_entries([entry], self.resync.floor)
-        return []
+        return comparer.list_rejected(entry)
 
     def _delete(self, keys: Sequence[str], last_examined: str) -> None:
         with self._open_table() as (comparer, _):
@@ -335,7 +334,8 @@ class Runner:
                 raise Superseded
             check_key(layout, marks[self.outbox].source)
             versions = CopyVersions(connection, self._copies, self.copy.topic, layout)
-            yield Comparer(connection, layout, versions, self.resync, self._unapplied), marks[self.outbox]
+            comparer = Comparer(connection, layout, versions, self.resync, self._unapplied, self._listed)
+            yield comparer, marks[self.outbox]
 
     def _attempt(self, work: Callable[[], None], reject: Callable[[Exception], None]) -> None:
         """Commit the next rows. If they fail or take too long, take fewer next time, or else reject the only one."""
@@ -385,7 +385,7 @@ class Checker(Runner):
         self.pending_deletions += comparer.pending_deletions
 
     def _list_rejected(self, comparer: Comparer, entry: Change) -> Sequence[str]:
-        return comparer.versions.examine([entry], ()).saved
+        return comparer.versions.examine([entry], ()).saved_rows()
 
     def _delete(self, keys: Sequence[str], last_examined: str) -> None:
         self._commit(phases.swept(self.resync, last_examined), {"extra": keys})
@@ -395,5 +395,5 @@ class Checker(Runner):
 
 
 def _is_caused_by_row(error: Exception) -> bool:
-    """A ValueError comes from a key with another number of columns, or from a character that cannot be sent."""
+    """A ValueError comes from a key or a value that the copy cannot store exactly."""
     return not isinstance(error, psycopg.Error) or (error.sqlstate or "").startswith(_ROW_ERRORS)

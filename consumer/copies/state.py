@@ -18,7 +18,7 @@ from consumer.copies.catalog import crash_mark, describing, parse_layout
 from consumer.copies.definition import KeptCopy
 from consumer.copies.layout import Layout
 from consumer.copies.phases import Phase, Resync
-from consumer.copies.statements import bound_json, identifier, literal, query
+from consumer.copies.statements import bound_json, identifier, ledger_schemas, literal, query
 from consumer.ledger.retention import AWAITS_RESYNC
 from consumer.ledger.statements import Connection, ConsumerQueries, execute
 from outbox.postgres.schema import is_readable
@@ -31,14 +31,6 @@ CLAIM_SECONDS: Final = 15.0
 #: Versions are retained for longer than this. An older resync starts again, because it would take a row whose version
 #: has expired for an extra one.
 _IS_RECENT: Final = "begun_at > clock_timestamp() - interval '1 day'"
-#: Consumers of one database can have their tables in different schemas.
-_LEDGER_SCHEMAS: Final = """
-    SELECT nspname::text FROM pg_catalog.pg_class c JOIN pg_catalog.pg_namespace n ON n.oid = relnamespace
-    WHERE relname = 'consumer_copies' AND relkind = 'r'
-        AND has_schema_privilege(n.oid, 'USAGE') AND has_table_privilege(c.oid, 'SELECT')
-        AND EXISTS (SELECT FROM pg_catalog.pg_attribute WHERE attrelid = c.oid AND attname = 'fit')
-    ORDER BY 1
-"""
 
 
 class Fit(msgspec.Struct, frozen=True):
@@ -389,12 +381,12 @@ class Copies(ConsumerQueries):
         """
         [(description, marks)] = query(connection, statement)
         by_outbox = msgspec.json.decode(marks or "{}", type=dict[str, Marks])
-        return parse_layout(copy, description), defaultdict(Marks, by_outbox)
+        return parse_layout(copy, description, self.schema), defaultdict(Marks, by_outbox)
 
     def keepers(self, connection: Connection, topic: str, table: str) -> Keepers:
         """Return the table's other keepers. Scans ``consumer_copies`` in each schema that the role can read."""
         identities: dict[tuple[str, str, str], set[str]] = defaultdict(set)  # by schema, consumer and topic
-        for (schema,) in query(connection, _LEDGER_SCHEMAS):
+        for schema in ledger_schemas(connection):
             statement = f"""
                 SELECT consumer, topic, coalesce(coalesce(resync, outcome) ->> 'identity', '')
                 FROM {identifier(schema, "consumer_copies")} WHERE fit ->> 'table' = {literal(table)} ORDER BY 1, 2

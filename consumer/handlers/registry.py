@@ -257,7 +257,7 @@ class Consumer:
                 only receive this table's events. A worker checks the table when it starts.
         """
         with self._explaining_copy():
-            copy = KeptCopy.of(table, topic, type, columns)
+            copy = KeptCopy.of(table, topic, type, columns, self.copies)
             copy.check_beside(self.topics, self.copies)
         for each in copy.types:
             check_type(self.name, each)

@@ -13,7 +13,8 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from consumer.copies.catalog import cascading_tables, check_copies, parse_layout
+from consumer.copies.cascades import check_cascades
+from consumer.copies.catalog import check_copies, parse_layout
 from consumer.copies.definition import KeptCopy
 from consumer.copies.layout import Layout
 from consumer.copies.phases import Phase, Resync
@@ -71,14 +72,13 @@ class CopyKeeper:
         """Check the tables once, on the connection that will write to them.
 
         Raises:
-            SettingsError: See `check_table`.
+            SettingsError: See `check_copies`.
         """
         if not self._tables:
             tables, errors = check_copies(self._consumer.name, self._consumer.copies, self._transaction)
             if errors:
                 raise next(iter(errors.values()))
             self._tables = list(tables.items())
-            self._log_cascades()
             self._survey()  # so that the first report lists the copies, even if the consumer is paused
 
     def run_due(self) -> None:
@@ -118,6 +118,8 @@ class CopyKeeper:
             layout = None
             try:
                 layout = parse_layout(copy, description)
+                if layout.may_have_triggers:
+                    self._query(check_cascades, layout.oid, name, [table for _, table in self._tables])
                 fit = fit_of(copy, layout, source, state)
             except SettingsError as error:
                 fit = Fit(name, copy.type, source, mismatch=str(error), former=sorted(used_fields(state)))
@@ -188,18 +190,6 @@ class CopyKeeper:
         del self._runners[key]
         del self._step_at[key]
         self._survey_timer.trigger()
-
-    def _log_cascades(self) -> None:
-        for copy, name in self._tables:
-            for table in self._query(cascading_tables, name):
-                _log.warning(
-                    "table %s has a foreign key to the copy %s with an ON DELETE action. If the producer reloads its "
-                    "table with DELETE and INSERT, the referencing rows are deleted or changed, and are not restored. "
-                    "Drop the foreign key",
-                    table,
-                    name,
-                    extra={"action": "copy_cascades", "topic": copy.topic},
-                )
 
     def _log_fit(self, fit: Fit) -> None:
         if fit.mismatch:
