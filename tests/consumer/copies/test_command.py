@@ -9,6 +9,7 @@ import pytest
 
 from consumer import Consumer
 from consumer.cli import app
+from consumer.copies.state import Copies, Fit
 from outbox.retry import Stop
 from tests.support import cached_cli, loop_clock
 from tests.support.copies import copying
@@ -151,6 +152,7 @@ def test_prompt_follows_what_would_be_deleted(services, resync, relay, monkeypat
     services.store.execute(
         "INSERT INTO prices VALUES (9); CREATE TABLE notes (id int REFERENCES prices ON DELETE CASCADE)"
     )
+    Copies("archive", "public").store_fit(services.store, "notes", "", Fit("public.notes", "note"))
 
     services.catalog.execute("INSERT INTO products VALUES (8); DELETE FROM products WHERE id = 8")
     services.store.execute("INSERT INTO prices VALUES (8)")
