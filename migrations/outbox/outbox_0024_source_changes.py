@@ -26,6 +26,7 @@ NEW_FUNCTIONS = (
     "_outbox_labels",
     "_outbox_began_empty",
     "_outbox_was_switched",
+    "_outbox_flag_truncated",
     "_outbox_reaches_all_rows",
     "_outbox_reads_listed",
 )
@@ -77,6 +78,44 @@ BEGIN
         RAISE;
     END;
     PERFORM {s}._outbox_write_entry_points(definition ->> 'topic');
+END
+$$
+""",
+    "_outbox_truncate": r"""
+(p_row anyelement, p_table regclass, p_definition jsonb, p_truncated regclass)
+RETURNS void LANGUAGE plpgsql AS $$
+DECLARE
+    key text := ({s}._outbox_expressions(p_row, p_table, p_definition)).key;
+    recorder regproc := '{s}.' || {s}._outbox_recorder_name(p_definition ->> 'topic');
+    part regclass;
+    parts oid[] := ARRAY(
+        SELECT member FROM {s}._outbox_members(p_truncated) AS member
+        WHERE member = p_truncated OR NOT EXISTS (
+            SELECT FROM pg_trigger
+            WHERE tgrelid = member AND tgname = 'outbox_truncate_partition' AND tgfoid = recorder));
+BEGIN
+    IF key IS NULL THEN
+        PERFORM {s}._outbox_flag(p_definition, '{gap}');
+        RETURN;
+    END IF;
+    IF current_setting('transaction_isolation') IN ('repeatable read', 'serializable') THEN
+        RAISE feature_not_supported USING MESSAGE = format(
+            'cannot record a TRUNCATE of table %s above READ COMMITTED, because it also removes rows that the '
+            'transaction cannot see; use DELETE, or begin with SET TRANSACTION ISOLATION LEVEL READ COMMITTED',
+            p_table);
+    END IF;
+    IF row_security_active(p_table) THEN
+        RAISE insufficient_privilege USING MESSAGE = format(
+            'cannot record a TRUNCATE of table %s, because row-level security hides rows from role %I; use DELETE',
+            p_table, current_user);
+    END IF;
+    FOREACH part IN ARRAY parts LOOP
+        EXECUTE {s}._outbox_insert_events(
+            p_table, p_definition, format('SELECT %s AS key FROM ONLY %s r', key, part), 'NULL');
+    END LOOP;
+    IF p_table IN (SELECT partrelid FROM pg_partitioned_table) THEN
+        PERFORM {s}._outbox_flag_truncated(p_definition, parts);
+    END IF;
 END
 $$
 """,
@@ -297,6 +336,23 @@ BEGIN
         stale = coalesce(reason, stale), is_repairing = is_repairing AND reason IS NULL
     WHERE topic = p_topic AND (name, shape) <> (table_name, present);
     RETURN true;
+END
+$$
+""",
+    "_outbox_flag_truncated": r"""
+(p_definition jsonb, p_parts oid[]) RETURNS void LANGUAGE plpgsql AS $$
+DECLARE
+    flags text[] := ARRAY(SELECT 'truncated ' || unnest(p_parts));
+BEGIN
+    IF NOT {s}._outbox_can_note() THEN
+        RETURN;
+    END IF;
+    FOR attempt IN 1..10 LOOP
+        PERFORM {s}._outbox_flag(p_definition, flags);
+        EXIT WHEN NOT EXISTS (
+            SELECT FROM {s}.outbox_recordings WHERE topic = p_definition ->> 'topic' AND NOT shape ?& flags);
+        PERFORM pg_sleep(0.01);
+    END LOOP;
 END
 $$
 """,

@@ -934,7 +934,7 @@ BEGIN
             p_table, p_definition, format('SELECT %s AS key FROM ONLY %s r', key, part), 'NULL');
     END LOOP;
     IF p_table IN (SELECT partrelid FROM pg_partitioned_table) THEN
-        PERFORM "public"._outbox_flag(p_definition, ARRAY(SELECT 'truncated ' || unnest(parts)));
+        PERFORM "public"._outbox_flag_truncated(p_definition, parts);
     END IF;
 END
 $$;

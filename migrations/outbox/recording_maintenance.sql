@@ -288,8 +288,8 @@ BEGIN
 END
 $$;
 
--- Adds flags to the stored shape, for the next comparison. They are the only state that a write changes, and it never
--- waits to do so.
+-- Adds flags to the stored shape, for the next comparison. They are the only state that a write changes. This does
+-- nothing while another transaction has locked the shape.
 --
 -- gap              a write was not recorded reliably, and the fault may be undone before anyone sees it
 -- truncated OID    the partition's rows were recorded as deleted, so it can be dropped
@@ -304,6 +304,24 @@ BEGIN
     END IF;
 EXCEPTION WHEN serialization_failure THEN
     RAISE LOG 'cannot flag topic %: %', p_definition ->> 'topic', SQLERRM;
+END
+$$;
+
+-- Flags truncated partitions. Without the flag, dropping one would be reported, so this outlasts the brief lock of a
+-- maintenance. It polls, because a wait for the lock could deadlock with another TRUNCATE.
+CREATE FUNCTION _outbox_flag_truncated(p_definition jsonb, p_parts oid[]) RETURNS void LANGUAGE plpgsql AS $$
+DECLARE
+    flags text[] := ARRAY(SELECT 'truncated ' || unnest(p_parts));
+BEGIN
+    IF NOT "public"._outbox_can_note() THEN
+        RETURN;
+    END IF;
+    FOR attempt IN 1..10 LOOP
+        PERFORM "public"._outbox_flag(p_definition, flags);
+        EXIT WHEN NOT EXISTS (
+            SELECT FROM "public".outbox_recordings WHERE topic = p_definition ->> 'topic' AND NOT shape ?& flags);
+        PERFORM pg_sleep(0.01);
+    END LOOP;
 END
 $$;
 
@@ -478,5 +496,6 @@ $$;
 GRANT EXECUTE ON FUNCTION
     _outbox_can_note, _outbox_state, _outbox_labels, _outbox_shape, _outbox_has_pages, _outbox_is_same_catalog,
     _outbox_began_empty, _outbox_was_switched, _outbox_pairs, _outbox_differences, _outbox_note_shape, _outbox_flag,
-    _outbox_note_call, _outbox_fault, _outbox_renew_recorder, _outbox_maintain, _outbox_renew_visible
+    _outbox_flag_truncated, _outbox_note_call, _outbox_fault, _outbox_renew_recorder, _outbox_maintain,
+    _outbox_renew_visible
 TO PUBLIC;

@@ -2,6 +2,8 @@
 
 # ruff: noqa: S608 - the statements are composed of constants
 
+from concurrent.futures import ThreadPoolExecutor
+
 import pytest
 
 from outbox.store.recording_maintenance import RecordingMaintenance
@@ -16,6 +18,7 @@ from tests.outbox.recorded_tables.test_reports import (
     recorded,
     reports,
 )
+from tests.support.waiting import eventually
 
 pytestmark = pytest.mark.long
 
@@ -216,6 +219,19 @@ def test_rotation_is_not_reported_if_the_drop_is_noted_during_the_load(own_db):
         own_db.maintain()
         assert changed(own_db) > 0
     own_db.maintain()
+    assert reports(own_db) == []
+
+
+def test_rotation_is_not_reported_if_it_begins_during_a_maintenance(own_db):
+    recorded(own_db, PARTITIONED)
+    # The first pause of the TRUNCATE lasts until the maintenance has ended, however slow the machine is.
+    source = own_db.value("SELECT pg_get_functiondef('_outbox_flag_truncated'::regproc)")
+    own_db.execute(source.replace("pg_sleep(0.01)", "pg_advisory_xact_lock(1)"))
+    with ThreadPoolExecutor(1) as pool, connect(own_db.url) as relay:
+        relay.execute("SELECT _outbox_maintain('products'), pg_advisory_xact_lock(1)")
+        rotation = pool.submit(own_db.execute, RETIRE)
+        eventually(relay.is_blocking)
+    rotation.result()
     assert reports(own_db) == []
 
 
