@@ -31,6 +31,7 @@ class Recorded:
     created_at: datetime
     run_at: str | None
     topic: str
+    key: str | None
 
 
 @dataclass(frozen=True, slots=True)
@@ -130,7 +131,7 @@ class EventQueries:
         """Stream the events recorded since `since`, by ID and position. Needs a transaction; sorts the outbox."""
         query = self._sql("""
             SELECT event_id, position, type, created_at,
-                   CASE WHEN starts_with(topic, 'queue/') THEN headers ->> 'runat' END, topic FROM {outbox}
+                   CASE WHEN starts_with(topic, 'queue/') THEN headers ->> 'runat' END, topic, key FROM {outbox}
             WHERE created_at >= %s AND topic = ANY (%s) ORDER BY event_id, position
         """)
         for row in stream_rows(connection, "recorded", query, (since, list(topics))):
