@@ -15,7 +15,7 @@ from __future__ import annotations
 import re
 from collections.abc import Collection, Iterable, Iterator, Mapping
 from contextlib import contextmanager
-from typing import Final
+from typing import Any, Final
 
 import psycopg
 from psycopg import sql
@@ -58,10 +58,11 @@ def is_restricted(table: str, commands: str = _ALL_COMMANDS) -> str:
         WHERE polrelid = {table} AND (grantee = 0 OR pg_catalog.pg_has_role(grantee, 'USAGE'))) IS NOT TRUE)"""
 
 
-def compose(template: str, names: Mapping[str, sql.Composable], tables: Collection[str]) -> str:
+def compose(template: str, names: Mapping[str, Any], tables: Collection[str]) -> str:
     """Fill in a template's ``{name}`` placeholders, and guard each of its statements against hidden rows.
 
     Args:
+        names: As for `psycopg.sql.SQL.format`.
         tables: The placeholders that name tables.
     """
     statements = []

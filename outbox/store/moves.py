@@ -238,6 +238,5 @@ def adopt(connection: psycopg.Connection[Any], schema: str, timeline: int | None
 
 
 def _compose(statement: LiteralString, schema: str, **literals: object) -> sql.SQL:
-    names: dict[str, sql.Composable] = {table: sql.Identifier(schema, table) for table in _TABLES}
-    names |= {name: sql.Literal(value) for name, value in literals.items()}
-    return sql.SQL(row_security.compose(statement, names, _TABLES))
+    tables = {table: sql.Identifier(schema, table) for table in _TABLES}
+    return sql.SQL(row_security.compose(statement, {**tables, **literals}, _TABLES))
