@@ -24,9 +24,12 @@ CAUSE: Final = "row-level security can hide rows of table"
 REMEDY: Final = "disable it on that table, or give the role BYPASSRLS"
 _REFUSAL: Final = re.compile(f"{CAUSE} .*{REMEDY}")
 
-#: Values of ``pg_policy.polcmd``.
-_SELECT: Final = "r"
-_ALL_COMMANDS: Final = "rawd"
+#: The columns of ``pg_policy`` that decide about existing rows, and about new ones.
+_USING: Final = "polqual"
+_WITH_CHECK: Final = "coalesce(polwithcheck, polqual)"
+#: Each ``pg_policy.polcmd`` with a condition that applies to it: SELECT, then INSERT, UPDATE and DELETE.
+_READING: Final = (("r", _USING),)
+_ALL_ACCESS: Final = (*_READING, ("a", _WITH_CHECK), ("w", _USING), ("w", _WITH_CHECK), ("d", _USING))
 
 #: A ``{name}`` in a template, unless it is the target of an INSERT, which fails by itself if a policy refuses it.
 _READ: Final = re.compile(r"(?<!INTO )\{(\w+)\}")
@@ -37,7 +40,7 @@ _TOKEN: Final = re.compile(
 _FOLLOWS_OFFSET: Final = ("ON CONFLICT", "RETURNING", "FOR UPDATE", "FOR SHARE", "FOR KEY", "FOR NO")
 
 
-def is_restricted(table: str, commands: str = _ALL_COMMANDS) -> str:
+def is_restricted(table: str, access: Iterable[tuple[str, str]] = _ALL_ACCESS) -> str:
     """Return an SQL condition: row-level security can hide or refuse a row of `table` for the current role.
 
     That is ruled out if each command has a permissive policy whose condition is ``true``, and no restrictive policy
@@ -47,8 +50,7 @@ def is_restricted(table: str, commands: str = _ALL_COMMANDS) -> str:
         table: An expression for the table's OID.
     """
     checks = []
-    for command in commands:
-        condition = "coalesce(polwithcheck, polqual)" if command == "a" else "polqual"
+    for command, condition in access:
         accepts_all = f"pg_catalog.pg_get_expr({condition}, polrelid) = 'true'"
         applies = f"polcmd IN ('*', '{command}')"
         checks.append(f"bool_or({applies} AND polpermissive AND {accepts_all})")
@@ -104,7 +106,7 @@ def _guard(tables: Iterable[sql.Composable]) -> sql.SQL:
     message = f"'{CAUSE} ' || secured || ' from role ' || current_user || ': {REMEDY}'"
     return sql.SQL(f"""CASE WHEN {is_active} THEN (
         SELECT count(pg_catalog.current_setting({message})) FROM unnest(ARRAY[{", ".join(oids)}]) AS secured
-        WHERE {is_restricted("secured", _SELECT)}) ELSE 0 END""")
+        WHERE {is_restricted("secured", _READING)}) ELSE 0 END""")
 
 
 def _with_guard(statement: str) -> str:

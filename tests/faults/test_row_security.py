@@ -242,6 +242,18 @@ def test_ledger_retention_keeps_a_row_whose_dead_letter_is_hidden(site):
     assert site.one("SELECT count(*) FROM processed_messages") == 1
 
 
+def test_retention_keeps_a_partition_whose_rows_are_hidden(site, caplog):
+    site.write(3)
+    drain(site.relay())
+    [(partition,)] = site.db.execute("SELECT DISTINCT tableoid::regclass::text FROM outbox")
+    site.db.execute("UPDATE outbox SET created_at = created_at - interval '1 year'")
+    site.secure(partition)
+    ids = site.outbox() + site.write(2)
+    drain(site.relay(database_url=site.url))
+    assert f"{HIDDEN} {partition} " in caplog.text
+    assert site.ids() == site.outbox() == ids
+
+
 def test_handler_keeps_its_own_row_security(site):
     site.db.execute("CREATE TABLE tenants AS SELECT * FROM (VALUES ('A'), ('B')) AS given (name)")
     site.db.execute(f"GRANT SELECT ON tenants TO {site.role}")
