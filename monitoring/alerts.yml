@@ -1,5 +1,6 @@
 # Alerts for relays and consumers. Each has a section in docs/operations/runbook.md.
 #
+# An alert that stands for an error of `outbox status --check` is critical.
 # The thresholds assume that events should be applied within seconds; raise them if yours may take longer.
 #
 # Several processes report the same server state, so `max by` deduplicates it. Every aggregation keeps the target
@@ -99,7 +100,7 @@ groups:
       - alert: OutboxStreamPaused
         expr: max by (namespace, job, service, app_kubernetes_io_name, stream, reason) (outbox_stream_paused) > 0
         for: 5m
-        labels: {severity: warning}
+        labels: {severity: critical}
         annotations:
           summary: "Stream {{ $labels.stream }} is paused ({{ $labels.reason }})"
           description: "New events stay in the outbox until publishing resumes."
@@ -165,14 +166,14 @@ groups:
       - alert: OutboxConsumerGap
         expr: max by (namespace, job, service, app_kubernetes_io_name, consumer, condition) (outbox_consumer_gaps{condition!="backfilling"}) > 0
         for: 5m
-        labels: {severity: warning}
+        labels: {severity: '{{ if eq $labels.condition `skipped` }}warning{{ else }}critical{{ end }}'}
         annotations:
           summary: "Consumer {{ $labels.consumer }} may be missing events"
           description: "Condition: {{ $labels.condition }}. Run: consumer gaps list {{ $labels.consumer }}"
 
       - alert: OutboxDeadLetters
         expr: max by (namespace, job, service, app_kubernetes_io_name, consumer, topic) (outbox_dead_letters) > 0
-        labels: {severity: warning}
+        labels: {severity: critical}
         annotations:
           summary: "Consumer {{ $labels.consumer }} has dead letters in topic {{ $labels.topic }}"
           description: "{{ $value }} events were not applied and will not be retried automatically. Requeue or discard them."
@@ -217,6 +218,7 @@ groups:
 
       - alert: OutboxStatusError
         # Every error of `outbox status --check`, except those that an alert above covers.
+        # OutboxGroupStill covers a stalled consumer only if it has unacknowledged events.
         expr: |
           max by (namespace, job, service, app_kubernetes_io_name, code, consumer) (
             outbox_problems{
@@ -224,6 +226,11 @@ groups:
               code!~"redis-unavailable|redis-data-lost|backlog-old|stream-paused|schedule-overdue|dead-letters",
               code!~"consumer-failing|consumer-stalled|consumer-paused|consumer-gap|database-copy"
             }
+            or (
+              outbox_problems{code="consumer-stalled"}
+              unless on (job, instance, consumer)
+              label_replace(outbox_group_unacknowledged_seconds > 0, "consumer", "$1", "group", "(.+)")
+            )
           )
         for: 5m
         labels: {severity: critical}

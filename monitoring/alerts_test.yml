@@ -78,7 +78,7 @@ tests:
       - eval_time: 20m
         alertname: OutboxDeadLetters
         exp_alerts:
-          - exp_labels: {severity: warning, consumer: wallet, topic: payments}
+          - exp_labels: {severity: critical, consumer: wallet, topic: payments}
             exp_annotations:
               summary: Consumer wallet has dead letters in topic payments
               description: 3 events were not applied and will not be retried automatically. Requeue or discard them.
@@ -141,6 +141,35 @@ tests:
             exp_annotations:
               summary: The status reports table-unrecorded
               description: "To see the problem and its remedy, run: outbox status"
+
+  - name: a stall raises one alert, with or without unacknowledged events
+    interval: 1m
+    input_series:
+      - {series: 'outbox_problems{code="consumer-stalled", level="error", consumer="wallet"}', values: '1x10'}
+      - {series: 'outbox_problems{code="consumer-stalled", level="error", consumer="audit"}', values: '1x10'}
+      - {series: 'outbox_group_unacknowledged_seconds{topic="payments", group="wallet"}', values: '60+60x10'}
+      - {series: 'outbox_group_unacknowledged_seconds{topic="payments", group="audit"}', values: '0x10'}
+    alert_rule_test:
+      - eval_time: 6m
+        alertname: OutboxStatusError
+        exp_alerts:
+          - exp_labels: {severity: critical, code: consumer-stalled, consumer: audit}
+            exp_annotations:
+              summary: The status reports consumer-stalled for consumer audit
+              description: "To see the problem and its remedy, run: outbox status"
+
+  - name: a new consumer has skipped events
+    interval: 1m
+    input_series:
+      - {series: 'outbox_consumer_gaps{consumer="wallet", condition="skipped"}', values: '1x10'}
+    alert_rule_test:
+      - eval_time: 6m
+        alertname: OutboxConsumerGap
+        exp_alerts:
+          - exp_labels: {severity: warning, consumer: wallet, condition: skipped}
+            exp_annotations:
+              summary: "Consumer wallet may be missing events"
+              description: "Condition: skipped. Run: consumer gaps list wallet"
 
   - name: a slow consumer is lagging but not stalled
     interval: 1m
@@ -217,7 +246,7 @@ tests:
       - eval_time: 15m
         alertname: OutboxConsumerGap
         exp_alerts:
-          - exp_labels: {severity: warning, consumer: wallet, condition: expired}
+          - exp_labels: {severity: critical, consumer: wallet, condition: expired}
             exp_annotations:
               summary: "Consumer wallet may be missing events"
               description: "Condition: expired. Run: consumer gaps list wallet"
@@ -252,7 +281,7 @@ tests:
       - eval_time: 15m
         alertname: OutboxStreamPaused
         exp_alerts:
-          - exp_labels: {severity: warning, stream: payments, reason: length}
+          - exp_labels: {severity: critical, stream: payments, reason: length}
             exp_annotations:
               summary: Stream payments is paused (length)
               description: New events stay in the outbox until publishing resumes.

@@ -68,6 +68,8 @@ class FailureSummary:
         recent: Dead letters created in the last `RECENT_SECONDS`.
         keys: For `LOST_APPLIED`, the first `SUMMARY_KEYS` of the events' keys.
         types: For a queue, the first `SUMMARY_KEYS` of the jobs' types, which name their tasks.
+        overdue_seconds: Time since the earliest next attempt became due. It is negative before that. None if no
+            attempt is planned, or the report is from version 0.8.0 or earlier.
     """
 
     stream: str
@@ -78,6 +80,7 @@ class FailureSummary:
     recent: int = 0
     keys: list[str] = field(default_factory=list)
     types: list[str] = field(default_factory=list)
+    overdue_seconds: float | None = None
 
 
 def with_lower_bounds(failures: Sequence[FailureSummary]) -> list[FailureSummary]:
@@ -424,6 +427,7 @@ def _parse(name: str, value: bytes, now: int) -> ConsumerStatus:
             int(each["recent"]) if age < RECENT_SECONDS else 0,
             list(map(str, each.get("keys", ()))),
             list(map(str, each.get("types", ()))),
+            None if each.get("overdue_seconds") is None else float(each["overdue_seconds"]) + age,
         )
         for each in report["failures"]
     ]

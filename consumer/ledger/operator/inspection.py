@@ -105,7 +105,8 @@ def summarize_failures(connection: Connection[Any], schema: str, consumer: str) 
                count(*) FILTER (WHERE state = 'dead' AND since > now() - make_interval(secs => %(recent)s)),
                coalesce((array_agg(DISTINCT key) FILTER (WHERE key IS NOT NULL))[:%(keys)s], '{{}}'),
                coalesce((array_agg(DISTINCT left(type, 200))
-                         FILTER (WHERE type IS NOT NULL AND starts_with(stream, %(queues)s)))[:%(keys)s], '{{}}')
+                         FILTER (WHERE type IS NOT NULL AND starts_with(stream, %(queues)s)))[:%(keys)s], '{{}}'),
+               extract(epoch FROM now() - min(due) FILTER (WHERE isfinite(due)))::float8
         FROM ((
             SELECT stream, first_failed_at AS since,
                    CASE WHEN reason <> 'failed' THEN 'parked' WHEN error_class = %(postponed)s THEN 'postponed'
@@ -113,12 +114,12 @@ def summarize_failures(connection: Connection[Any], schema: str, consumer: str) 
                    CASE WHEN reason = 'failed' THEN coalesce(error_class, reason)
                         WHEN reason = 'no_handler' AND error_class = %(unreadable)s THEN 'payload'
                         ELSE reason END AS cause,
-                   NULL AS key, type
+                   NULL AS key, type, next_attempt_at AS due
             FROM {waiting} WHERE consumer = %(consumer)s AND reason <> 'scheduled'
             ORDER BY next_attempt_at LIMIT %(rows)s
         ) UNION ALL (
             SELECT stream, created_at, 'dead', coalesce(error_class, reason),
-                   CASE WHEN reason = %(lost_applied)s THEN left(key, 200) END, type
+                   CASE WHEN reason = %(lost_applied)s THEN left(key, 200) END, type, NULL
             FROM {dead} WHERE consumer = %(consumer)s ORDER BY created_at DESC LIMIT %(rows)s
         )) AS failures
         GROUP BY stream, state, cause ORDER BY 4 DESC, 1, 2, 3

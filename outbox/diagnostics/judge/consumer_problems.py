@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
 from dataclasses import replace
+from typing import Final
 
 from outbox.diagnostics.findings import Finding, error, warning
 from outbox.diagnostics.judge import failures
@@ -23,6 +24,11 @@ from outbox.transport.reports import (
     FailureSummary,
     GapSummary,
 )
+
+#: Only a deployment ends these waits. The others end with an earlier event, whose own failure is reported.
+_AWAITS_DEPLOYMENT: Final = ("no_handler", "payload")
+#: The time allowed for deploying a consumer after its producer, in multiples of `Thresholds.max_age_seconds`.
+_DEPLOYMENT_AGES: Final = 10
 
 
 def consumer_problems(consumer: ConsumerStatus, thresholds: Thresholds = DEFAULT_THRESHOLDS) -> Iterator[Finding]:
@@ -66,21 +72,20 @@ def _processing_problems(consumer: ConsumerStatus, thresholds: Thresholds) -> It
             what = f"consumer {name} also has {waiting}"
         yield warning("consumer-retrying", what, show_waiting).about(name, _topics(retrying))
     if dead:
-        report = warning
         what = f"consumer {name} has {describe(dead, dead_noun)}: {causes(dead)}"
         if failures.are_dead_letters_failing(consumer, thresholds):
-            report = error
             what = f"consumer {name} {failing} with {causes(dead)}: {describe(dead, dead_noun)}"
         if is_one_incident and are_retries_failing:
             what = f"consumer {name} also has {describe(dead, dead_noun)}"
-        yield report("dead-letters", what, _reason_advice(dead) + show_dead).about(name, _topics(dead))
+        yield error("dead-letters", what, _reason_advice(dead) + show_dead).about(name, _topics(dead))
     if limit := failures.describe_limit(consumer):
         yield error("consumer-paused", f"consumer {name} is {limit}", _limit_advice(consumer.paused)).about(name)
     for topic, pause in failures.describe_paused_topics(consumer).items():
         do = _limit_advice(consumer.paused_topics[topic])
         yield error("consumer-paused", f"in consumer {name}, {pause}", do).about(name, [topic])
     if failures.oldest(parked) > thresholds.max_age_seconds:
-        yield warning(
+        report = error if _is_deployment_missing(consumer, thresholds) else warning
+        yield report(
             "events-parked",
             f"consumer {name} has {describe(parked, f'parked {failures.failure_noun(consumer)}')}: {causes(parked)}",
             "They wait for a handler, whose module may not be imported; for an earlier version; or for earlier events "
@@ -94,6 +99,12 @@ def _processing_problems(consumer: ConsumerStatus, thresholds: Thresholds) -> It
     if consumer.is_current:
         for absent in consumer.absent_outboxes or ():
             yield warning("outbox-absent", absent.problem(name), absent.remedy).about(name, [absent.topic])
+
+
+def _is_deployment_missing(consumer: ConsumerStatus, thresholds: Thresholds) -> bool:
+    """Return whether events have waited for a suitable handler for longer than a deployment takes."""
+    unhandled = [each for each in in_state(consumer, "parked") if each.cause in _AWAITS_DEPLOYMENT]
+    return failures.oldest(unhandled) > _DEPLOYMENT_AGES * thresholds.max_age_seconds and not consumer.paused_at
 
 
 def _limit_advice(reason: str | None) -> str:
@@ -123,12 +134,12 @@ def reuse_problems(consumer: ConsumerStatus) -> Iterator[Finding]:
         keys = ", ".join(map(repr, reuse.keys))
         if count > len(reuse.keys):
             keys += ", …"
-        yield warning(
+        yield error(
             "version-reused",
             f"consumer {consumer.name} may have outdated state for {format_count(count, 'key')} of topic "
             f"{reuse.topic}, whose versions were reused: {keys}",
             "Make the producer keep increasing a key's version, even after a deletion. Then record each key's state "
-            "with a version above all its earlier ones, which ends this warning.",
+            "with a version above all its earlier ones, which ends this report.",
         ).about(consumer.name, [reuse.topic])
 
 
@@ -146,7 +157,7 @@ def _lost_events(consumer: ConsumerStatus) -> Iterator[Finding]:
             + database_note(consumer),
         ).about(name)
     if unapplied := [each for each in consumer.failures if each.cause == LOST]:
-        yield warning(
+        yield error(
             "events-lost",
             f"consumer {name} has dead-lettered {format_count(total(unapplied), 'event')} {cause}",
             f"List them with `consumer dead list {name} --reason {LOST}`. Repeat the changes in the producer if they "

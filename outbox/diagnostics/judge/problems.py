@@ -1,8 +1,8 @@
 """The current problems, shared by `outbox status`, `outbox top` and the dashboard. The doctor checks configuration.
 
-A check is a function of an `Overview`, which has the status and its facts. Level ``error`` means that events are
-delayed or may be lost, and fails `outbox status --check`; anything else is a ``warning``. CONTRIBUTING.md says how to
-add a problem. One that the doctor also reports is decided in `verdicts`.
+A check is a function of an `Overview`, which has the status and its facts. A problem is an ``error``, which fails
+`outbox status --check`, whenever data is known to be wrong or work to be stuck, and nothing is repairing it.
+CONTRIBUTING.md says how to add a problem. One that the doctor also reports is decided in `verdicts`.
 """
 
 from __future__ import annotations
@@ -15,10 +15,10 @@ from typing import Final
 from outbox.defaults import TRANSACTION_SECONDS
 from outbox.diagnostics.findings import Finding, error, warning
 from outbox.diagnostics.judge.consumer_problems import consumer_problems
-from outbox.diagnostics.judge.failures import total
+from outbox.diagnostics.judge.failures import database_note, describe, failure_noun, report_age, total
 from outbox.diagnostics.judge.losses import loss_problems
 from outbox.diagnostics.judge.schedules import schedule_problems
-from outbox.diagnostics.judge.states import RESTART_SECONDS, Delay, consumer_states, delays
+from outbox.diagnostics.judge.states import RESTART_SECONDS, Delay, consumer_states, delays, stuck_events
 from outbox.diagnostics.judge.stream_problems import stream_problems
 from outbox.diagnostics.judge.tables import table_problems
 from outbox.diagnostics.judge.verdicts import (
@@ -47,14 +47,16 @@ BY_HARM: Final = (
     *("consumer-outdated", "consumer-absent", "consumer-stalled", "consumer-paused", "schedule-overdue"),
     *("operator-pause", "stream-paused"),
     # Failures.
-    *("consumer-failing", "dead-letters", "version-reused", "schedule-blocked", "consumer-retrying"),
+    *("consumer-failing", "dead-letters", "version-reused", "events-parked", "schedule-blocked", "consumer-retrying"),
     # Delays.
     *("backlog-old:warning", "group-missing", "jobs-orphaned", "consumer-gap:warning", "group-behind"),
-    *("schedule-overdue:warning", "events-parked", "copy-unsynced:warning"),
+    *("schedule-overdue:warning", "events-parked:warning", "copy-unsynced:warning"),
     # Advice.
     "name-shared",
     *("topic-unknown", "topic-unread", "outbox-absent", "oldest-transaction", "cleanup-delayed", "doctor:warning"),
 )
+_START_REMEDY: Final = "Start it, or check that it can reach its database."
+_STALL_REMEDY: Final = "Check its log and /livez for a hanging handler or an unavailable database."
 
 
 def problems(found: Overview, thresholds: Thresholds = DEFAULT_THRESHOLDS) -> list[Finding]:
@@ -135,9 +137,27 @@ def _redis(found: Overview, _: Thresholds) -> Iterator[Finding]:
 
 def _failures(found: Overview, thresholds: Thresholds) -> Iterator[Finding]:
     for consumer in sorted(found.status.consumers, key=lambda consumer: -total(consumer.failures)):
-        if _is_remote(found.status, consumer) and _reads_only_unknown_topics(found.status, consumer):
+        if not _is_unrelated(found.status, consumer):
+            yield from consumer_problems(consumer, thresholds)
+
+
+def _stuck_events(found: Overview, thresholds: Thresholds) -> Iterator[Finding]:
+    for stuck in stuck_events(found.status, thresholds):
+        consumer = stuck.consumer
+        if _is_unrelated(found.status, consumer):
             continue
-        yield from consumer_problems(consumer, thresholds)
+        name = consumer.name
+        waiting = describe(stuck.failures, f"waiting {failure_noun(consumer)}") + report_age(consumer)
+        show = f"To list what is waiting, run `consumer waiting {name}`.{database_note(consumer)}"
+        if stuck.cause == "stalled":
+            problem = error("consumer-stalled", f"consumer {name} is stalled: {waiting}", f"{_STALL_REMEDY} {show}")
+        else:
+            problem = error("consumer-absent", f"consumer {name} is not running: {waiting}", f"{_START_REMEDY} {show}")
+        yield problem.about(name, [topic_of(each.stream) for each in stuck.failures])
+
+
+def _is_unrelated(status: Status, consumer: ConsumerStatus) -> bool:
+    return _is_remote(status, consumer) and _reads_only_unknown_topics(status, consumer)
 
 
 def _is_remote(status: Status, consumer: ConsumerStatus) -> bool:
@@ -189,11 +209,12 @@ def _relay(found: Overview, thresholds: Thresholds) -> Iterator[Finding]:
     status = found.status
     age = unpublished_seconds(status)
     backlog = f"{format_count(status.unpublished, 'unpublished event')}, oldest {format_duration(age)}"
+    outlasts_restart = age > min(thresholds.max_age_seconds, RESTART_SECONDS)
     if problem := relay_problem(
         stale=status.stale,
         is_moved=status.moved,
         relays=status.relays,
-        backlog=backlog if status.unpublished else "",
+        backlog=backlog if outlasts_restart else "",
         is_relay_expected=True,
     ):
         yield problem
@@ -228,9 +249,8 @@ def _delay_problem(found: Overview, delay: Delay, remedies: _GroupRemedies) -> F
         do = "Check the consumer's log, and add processes if needed."
         return warning("group-behind", f"consumer {name} is behind: {what}", do)
     if delay.cause == "stalled":
-        do = "Check its log and /livez for a hanging handler or an unavailable database."
-        return error("consumer-stalled", f"consumer {name} is stalled: {what}", do)
-    do = remedies.remedy(name, stream, "Start it, or check that it can reach its database.")
+        return error("consumer-stalled", f"consumer {name} is stalled: {what}", _STALL_REMEDY)
+    do = remedies.remedy(name, stream, _START_REMEDY)
     if delay.cause == "unsubscribed":
         return error("consumer-absent", f"consumer {name} no longer reads {_source(stream)}: {what}", do)
     seen = "is not running" if idle is None else f"was last seen {format_duration(idle)} ago"
@@ -345,6 +365,7 @@ _CHECKS: Final[Sequence[Callable[[Overview, Thresholds], Iterator[Finding]]]] = 
     _relay,
     _outdated,
     _backlogs,
+    _stuck_events,
     schedule_problems,
     stream_problems,
     _groups,

@@ -13,6 +13,7 @@ from outbox.diagnostics.judge.failures import (
     describe_pause,
     describe_paused_topics,
     failure_noun,
+    in_state,
     report_age,
     total,
 )
@@ -21,7 +22,7 @@ from outbox.envelope import is_queue
 from outbox.text.counts import LowerBound, format_count
 from outbox.text.formatting import format_duration
 from outbox.transport import topic_of
-from outbox.transport.reports import ConsumerStatus
+from outbox.transport.reports import ConsumerStatus, FailureSummary
 
 State = Literal["running", "catching up", "backfilling", "paused", "failing", "absent"]
 
@@ -81,6 +82,15 @@ class Delay:
     cause: Literal["absent", "unsubscribed", "stalled", "behind"]
 
 
+@dataclass(frozen=True, slots=True)
+class StuckEvents:
+    """A consumer's events that wait in its database, and that no worker attends to. They are in no `Backlog`."""
+
+    consumer: ConsumerStatus
+    failures: list[FailureSummary]
+    cause: Literal["absent", "stalled"]
+
+
 def consumer_states(status: Status, thresholds: Thresholds = DEFAULT_THRESHOLDS) -> list[ConsumerState]:
     """Return the state of every consumer that has tables, a report or a group, sorted by name."""
     return [each.state() for each in _observations(status, thresholds) if each.consumer.name]
@@ -97,6 +107,11 @@ def state_without_outbox(consumer: ConsumerStatus) -> ConsumerState:
 def delays(status: Status, thresholds: Thresholds) -> list[Delay]:
     """Return the backlogs that are too old, unless a pause or a backfill explains them."""
     return [delay for each in _observations(status, thresholds) for delay in each.delays()]
+
+
+def stuck_events(status: Status, thresholds: Thresholds) -> list[StuckEvents]:
+    """Return the waiting events that no worker attends to, unless a pause or an old backlog already shows that."""
+    return [stuck for each in _observations(status, thresholds) if (stuck := each.stuck_events())]
 
 
 def backlogs(status: Status) -> list[Backlog]:
@@ -228,6 +243,8 @@ class _Observation:
             return "failing", f"its workers have stopped responding; {backlog}"
         if any(delay.cause == "stalled" for delay in self.delays()):
             return "failing", f"a handler is slow or hanging, or its database is not responding; {backlog}"
+        if self.stuck_events():
+            return "failing", "a handler is slow or hanging, or its database is not responding; events are overdue"
         if "backfilling" in gaps:
             return "backfilling", gaps["backfilling"]
         is_behind = lag > min(self.thresholds.max_age_seconds, RESTART_SECONDS)
@@ -241,8 +258,7 @@ class _Observation:
 
     def delays(self) -> Iterator[Delay]:
         consumer, max_age = self.consumer, self.thresholds.max_age_seconds
-        # A pause that only a stopped worker has reported may have ended since.
-        if describe_pause(consumer) and (consumer.is_running or consumer.is_local):
+        if self._is_paused:
             return
         paused_topics = describe_paused_topics(consumer)
         for backlog in self.backlogs:
@@ -260,6 +276,51 @@ class _Observation:
                 yield Delay(backlog, "stalled")
             elif not any(gap.condition == "backfilling" and gap.stream == backlog.stream for gap in consumer.gaps):
                 yield Delay(backlog, "behind")
+
+    def stuck_events(self) -> StuckEvents | None:
+        if self._is_paused or self.is_redis_unavailable:
+            return None
+        if any(delay.cause in ("absent", "stalled") for delay in self.delays()):
+            return None
+        if not self._is_alive and (abandoned := self._abandoned_events()):
+            return StuckEvents(self.consumer, abandoned, "absent")
+        if self._is_alive and (overdue := self._overdue_in_stall()):
+            return StuckEvents(self.consumer, overdue, "stalled")
+        return None
+
+    def _abandoned_events(self) -> list[FailureSummary]:
+        """Return the waiting events that have lacked a worker for longer than a restart takes."""
+        max_age = self.thresholds.max_age_seconds
+        has_shut_down = self.consumer.workers == 0
+        abandoned = self._overdue(min(max_age, RESTART_SECONDS) if has_shut_down else max_age)
+        if not self._has_reported:  # a parked event has no due time from which to measure the absence
+            parked = [each for each in in_state(self.consumer, "parked") if each not in abandoned]
+            abandoned += [each for each in parked if each.oldest_seconds > max_age]
+        return abandoned
+
+    def _overdue_in_stall(self) -> list[FailureSummary]:
+        """Return the overdue events if the workers show no progress. Jobs are omitted, because they may take long."""
+        is_progressing = any(self._is_progressing(backlog) for backlog in self.backlogs if backlog.count)
+        if self._has_reported or is_progressing or self.consumer.is_refused:
+            return []
+        if self.consumer.reported_seconds is None:  # Redis has lost the report, or the worker may not write it
+            return []
+        return [each for each in self._overdue(self.thresholds.max_age_seconds) if not is_queue(each.stream)]
+
+    def _overdue(self, seconds: float) -> list[FailureSummary]:
+        return [each for each in self.consumer.failures if (each.overdue_seconds or 0.0) > seconds]
+
+    @property
+    def _is_paused(self) -> bool:
+        """A pause that only a stopped worker has reported may have ended since."""
+        consumer = self.consumer
+        return bool(describe_pause(consumer)) and (consumer.is_running or consumer.is_local)
+
+    @property
+    def _has_reported(self) -> bool:
+        """Whether a worker has recently written a report, which it does between handler calls."""
+        reported = self.consumer.reported_seconds
+        return reported is not None and reported <= max(self.thresholds.max_age_seconds, RESTART_SECONDS)
 
     @property
     def _is_alive(self) -> bool:
@@ -283,6 +344,6 @@ class _Observation:
 
     def _is_progressing(self, backlog: Backlog) -> bool:
         """A slow consumer can take minutes to finish a batch, so a report, written between handlers, also counts."""
-        max_age, reported = self.thresholds.max_age_seconds, self.consumer.reported_seconds
+        max_age = self.thresholds.max_age_seconds
         has_advanced = backlog.still_seconds is not None and backlog.still_seconds <= max_age
-        return has_advanced or (reported is not None and reported <= max(max_age, RESTART_SECONDS))
+        return has_advanced or self._has_reported

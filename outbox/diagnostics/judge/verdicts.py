@@ -17,7 +17,7 @@ def relay_problem(
 
     Args:
         stale, is_moved, relays: See `outbox.operations.Status`.
-        backlog: A description of the unpublished events. Empty if there are none.
+        backlog: A description of the unpublished events. Empty if there are none, or a restart explains them.
         is_relay_expected: False for the doctor. It runs before a relay starts, and an error would prevent that start.
     """
     report = error if is_relay_expected else warning

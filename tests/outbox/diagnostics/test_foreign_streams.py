@@ -271,7 +271,7 @@ def test_redis_emptied_and_unavailable(team: NewTeam, own_valkey: Any) -> None:
     shop.sql("UPDATE outbox_batch SET sealed_at = sealed_at - interval '1 hour'")
     with redis.Redis.from_url(server.url) as client:
         client.flushall()
-    assert store.levels() == {"dead-letters": "warning", "redis-data-lost": "error"}
+    assert store.levels() == {"dead-letters": "error", "redis-data-lost": "error"}
     assert [each.backlog for each in consumer_states(store.status())] == [None]
 
     eventually(lambda: shop.publish() or backlogs(store.status()))

@@ -63,6 +63,12 @@ def beside(other, **redis):
     return producer(reports=reports(report(), other), **redis)
 
 
+def waiting(state, overdue, *, seconds=1.0, cause="TimeoutError", workers=0, reported=1.0, **fields):
+    """Return a producer without a backlog, whose local consumer has an event that was due `overdue` seconds ago."""
+    ledger = tables(failures=failures(state, 1, seconds, cause, overdue_seconds=overdue), **fields)
+    return producer(ledger=ledger, workers=workers, idle=reported, consumer={"reported_seconds": reported})
+
+
 def unsealed(seconds, **outbox):
     return {"unsealed": {TOPIC: (1, seconds)}, **outbox}
 
@@ -170,7 +176,8 @@ CASES = {
     },
     "relay-missing": {
         "nothing to publish": (producer(outbox={"relays": 0}), "warning"),
-        "an event to publish": (producer(outbox=unsealed(0.1, relays=0)), "error"),
+        "an event during a restart": (producer(outbox=unsealed(10, relays=0)), "warning"),
+        "an event for 11 s": (producer(outbox=unsealed(11, relays=0)), "error"),
         "moved outbox": (producer(outbox={"is_moved": True}), "error"),
         "behind a pooler": (producer(outbox=unsealed(0.1, relays=None)), None),
         "unused outbox of a subscriber": (with_outbox(subscriber(), is_used=False), None),
@@ -201,8 +208,8 @@ CASES = {
     },
     "events-lost": {
         "applied": (reporting(failures=failures("dead", cause=LOST_APPLIED, keys=["tea"])), "error"),
-        "not applied": (reporting(failures=failures("dead", 10, cause=LOST, recent=10)), "warning"),
-        "another cause": (reporting(failures=failures("dead")), None, {"dead-letters": "warning"}),
+        "not applied": (reporting(failures=failures("dead", 10, cause=LOST, recent=10)), "error"),
+        "another cause": (reporting(failures=failures("dead")), None, {"dead-letters": "error"}),
     },
     "redis-data-lost": {
         "stream on a cluster node that is down": (subscriber(foreign=ForeignFacts(unreadable={TOPIC})), None),
@@ -329,6 +336,34 @@ CASES = {
         "ready job without a consumer, 11 s": (queue(ready=1, oldest=11, is_owned=False), "error"),
         "delayed job that is not due": (queue(delayed=1, due=3600, age=300, workers=0), None),
         "delayed job that is overdue": (queue(delayed=1, due=-11, age=300, workers=0), "error"),
+        "requeued during a restart": (waiting("requeued", 10, seconds=DAY), None),
+        "requeued, 11 s": (waiting("requeued", 11), "error"),
+        "requeued for a killed worker, 60 s": (waiting("requeued", 60, workers=None, reported=61), None),
+        "requeued for a killed worker, 61 s": (waiting("requeued", 61, workers=None, reported=61), "error"),
+        "requeued for a busy worker": (waiting("requeued", 600, workers=1), None),
+        "requeued in a pause": (waiting("requeued", 600, paused_at=PAUSED_AT), None, {"operator-pause": "warning"}),
+        "requeued while Redis is down": (
+            unavailable(ledger=tables(failures=failures("requeued", overdue_seconds=600))),
+            None,
+            {"redis-unavailable": "error"},
+        ),
+        "requeued according to a stopped worker": (
+            producer(workers=0, consumer={"failures": failures("requeued", overdue_seconds=11)}),
+            "error",
+        ),
+        "overdue retry": (waiting("retrying", 11), "error", {"consumer-retrying": "warning"}),
+        "postponed until tomorrow": (waiting("postponed", -DAY, seconds=DAY, reported=DAY), None),
+        "postponed and overdue": (waiting("postponed", 11), "error"),
+        "parked during a restart": (
+            waiting("parked", -600, seconds=600, cause="gap", reported=60),
+            None,
+            {"events-parked": "warning"},
+        ),
+        "parked without a worker": (
+            waiting("parked", -600, seconds=600, cause="gap", reported=61),
+            "error",
+            {"events-parked": "warning"},
+        ),
         "paused according to its tables": (
             producer(age=300, workers=0, ledger=tables(paused_at=PAUSED_AT)),
             None,
@@ -344,6 +379,14 @@ CASES = {
         "60 s": (producer(age=60, consumer=SILENT), None),
         "61 s": (producer(age=61, consumer=SILENT), "error"),
         "in a slow handler": (producer(age=300, idle=300, consumer=SILENT), "error"),
+        "requeued, 60 s": (waiting("requeued", 60, workers=1, reported=61), None),
+        "requeued, 61 s": (waiting("requeued", 61, workers=1, reported=61), "error"),
+        "requeued behind a long job": (
+            queue(
+                ledger=tables(QUEUE, failures=failures("requeued", stream=QUEUE, overdue_seconds=600)), consumer=SILENT
+            ),
+            None,
+        ),
         "polls without a report": (producer(age=61, workers=None, reports=reports()), "error"),
         "reported 60 s ago": (producer(age=61, consumer={"reported_seconds": 60}), None, {"group-behind": "warning"}),
     },
@@ -402,13 +445,13 @@ CASES = {
         ),
     },
     "dead-letters": {
-        "9 recent": (reporting(failures=failures("dead", 50, recent=9)), "warning"),
+        "one, a day old": (reporting(failures=failures("dead", 1, DAY)), "error"),
         "10 recent": (reporting(failures=failures("dead", 50, recent=10)), "error"),
         "requeued": (reporting(failures=failures("requeued", 50, 600)), None),
         "discarded according to its tables": (producer(ledger=tables(), consumer={"failures": failures("dead")}), None),
     },
     "version-reused": {
-        "in our topic": (reporting(reused_versions=[ReuseSummary(TOPIC, 1, ["tea"])]), "warning"),
+        "in our topic": (reporting(reused_versions=[ReuseSummary(TOPIC, 1, ["tea"])]), "error"),
         "in a third topic": (
             reporting(topics=[TOPIC, "products"], reused_versions=[ReuseSummary("products", 1, ["tea"])]),
             None,
@@ -449,6 +492,16 @@ CASES = {
     "events-parked": {
         "60 s": (reporting(failures=failures("parked", 50, 60, "no_handler")), None),
         "61 s": (reporting(failures=failures("parked", 1, 61, "no_handler")), "warning"),
+        "deployment of 10 minutes": (reporting(failures=failures("parked", 1, 600, "no_handler")), "warning"),
+        "no handler is deployed": (reporting(failures=failures("parked", 1, 601, "no_handler")), "error"),
+        "no handler accepts the payload": (reporting(failures=failures("parked", 1, 601, "payload")), "error"),
+        "no handler in a pause": (
+            reporting(failures=failures("parked", 1, 601, "no_handler"), paused_at=PAUSED_AT),
+            "warning",
+            {"operator-pause": "warning"},
+        ),
+        "earlier version": (reporting(failures=failures("parked", 1, 601, "gap")), "warning"),
+        "hot key": (reporting(failures=failures("parked", 1, 601, "key_blocked")), "warning"),
     },
     "name-shared": {
         "two databases": (namesakes("second", "clicks"), "warning"),

@@ -16,7 +16,7 @@ import redis
 from psycopg.rows import dict_row
 from typer.testing import Result
 
-from consumer import Consumer, Reject
+from consumer import Consumer, Reject, RetryLater
 from consumer.cli.application import app as consumer_cli
 from consumer.dashboard import summary
 from consumer.dashboard.sources import Sources
@@ -149,7 +149,7 @@ def test_occasional_failure_is_a_warning_until_it_persists(harness: RelayHarness
 
 
 @pytest.mark.long
-def test_dead_letters_fail_the_check_while_recent_or_pausing(harness: RelayHarness, start_worker: StartWorker) -> None:
+def test_dead_letters_fail_the_check_at_any_age(harness: RelayHarness, start_worker: StartWorker) -> None:
     harness.write(12)
     drain(harness.relay())
     worker = start_worker(wallet(Reject("no")), dead_letter_limit=12)
@@ -158,7 +158,45 @@ def test_dead_letters_fail_the_check_while_recent_or_pausing(harness: RelayHarne
     harness.db.execute("UPDATE public.dead_letters SET created_at = now() - interval '1 hour'")
     start_worker(wallet(), dead_letter_limit=12)
     (problem,) = current(harness)
-    assert (problem.code, problem.level, "Reject" in problem.what) == ("dead-letters", "warning", True)
+    assert (problem.code, problem.level, "Reject" in problem.what) == ("dead-letters", "error", True)
+
+
+@pytest.mark.long
+def test_requeued_dead_letters_fail_the_check_until_a_worker_runs(
+    harness: RelayHarness, start_worker: StartWorker
+) -> None:
+    harness.write(2)
+    drain(harness.relay())
+    worker = start_worker(wallet(Reject("no")))
+    eventually(lambda: worker.run_once() is not None and harness.dead() == 2)
+    worker.close()
+    assert run(harness, "dead", "requeue", "wallet", "--all", "--yes", app=consumer_cli).exit_code == 0
+    assert current(harness) == [], "the worker may be restarting"
+    harness.db.execute("UPDATE public.message_failures SET next_attempt_at = now() - interval '2 min'")
+    checked = run(harness, "status", "--check")
+    assert checked.exit_code == 1
+    assert checked.stdout.startswith("FAIL  consumer-absent: consumer wallet is not running: 2 waiting events")
+    start_worker(wallet())
+    assert current(harness) == []
+
+
+@pytest.mark.long
+def test_report_of_a_stopped_consumer_shows_its_overdue_events(
+    harness: RelayHarness, start_worker: StartWorker, consumer_database_url: str
+) -> None:
+    def is_reported() -> bool:
+        worker.run_once()
+        return any(consumer.failures for consumer in status(harness.settings()).consumers)
+
+    harness.write(1)
+    drain(harness.relay())
+    worker = start_worker(wallet(RetryLater(600)), database_url=consumer_database_url)
+    eventually(is_reported)
+    worker.close()
+    assert current(harness) == []
+    written_at, text = harness.redis.hget(harness.prefix + REPORTS_KEY, "wallet").split(b" ", 1)
+    harness.redis.hset(harness.prefix + REPORTS_KEY, "wallet", b"%d %s" % (int(written_at) - 900, text))
+    assert levels(current(harness)) == {"consumer-absent": "error"}
 
 
 @pytest.mark.long
@@ -273,7 +311,7 @@ def test_denied_report_is_logged_once_and_events_are_applied(
         worker.run_once()
         worker.close()
         assert [getattr(each, "action", "") for each in caplog.records].count("status_report_denied") == 1
-        assert levels(current(harness)) == {"dead-letters": "warning"}
+        assert levels(current(harness)) == {"dead-letters": "error"}
 
 
 @pytest.mark.long
