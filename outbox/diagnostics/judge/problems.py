@@ -209,13 +209,13 @@ def _relay(found: Overview, thresholds: Thresholds) -> Iterator[Finding]:
     status = found.status
     age = unpublished_seconds(status)
     backlog = f"{format_count(status.unpublished, 'unpublished event')}, oldest {format_duration(age)}"
-    outlasts_restart = age > min(thresholds.max_age_seconds, RESTART_SECONDS)
     if problem := relay_problem(
         stale=status.stale,
         is_moved=status.moved,
         relays=status.relays,
-        backlog=backlog if outlasts_restart else "",
+        backlog=backlog if status.unpublished else "",
         is_relay_expected=True,
+        may_be_restarting=age <= min(thresholds.max_age_seconds, RESTART_SECONDS),
     ):
         yield problem
     elif age > thresholds.max_age_seconds and not status.redis_error:

@@ -11,14 +11,21 @@ from outbox.transport import is_queue, queue_of, topic_of
 
 
 def relay_problem(
-    *, stale: str | None, is_moved: bool, relays: int | None, backlog: str, is_relay_expected: bool
+    *,
+    stale: str | None,
+    is_moved: bool,
+    relays: int | None,
+    backlog: str,
+    is_relay_expected: bool,
+    may_be_restarting: bool = False,
 ) -> Finding | None:
     """Report that no relay can publish.
 
     Args:
         stale, is_moved, relays: See `outbox.operations.Status`.
-        backlog: A description of the unpublished events. Empty if there are none, or a restart explains them.
+        backlog: A description of the unpublished events. Empty if there are none.
         is_relay_expected: False for the doctor. It runs before a relay starts, and an error would prevent that start.
+        may_be_restarting: The backlog is no older than a deployment would make it.
     """
     report = error if is_relay_expected else warning
     do = "Start one: outbox relay, or consumer run --relay"
@@ -27,6 +34,8 @@ def relay_problem(
     if is_moved:
         return report("relay-missing", *split_remedy(NOT_ADOPTED))
     if relays == 0 and backlog:
+        if may_be_restarting:
+            report = warning
         return report("relay-missing", f"no relay is connected: {backlog}", do)
     if relays == 0 and is_relay_expected:
         return warning("relay-missing", "no relay is connected", do)

@@ -100,7 +100,7 @@ def test_data_loss_and_stopped_consumers_precede_their_symptoms() -> None:
 
 def test_every_problem_code_has_a_rank() -> None:
     source = "".join(path.read_text() for path in Path(verdicts.__file__).parent.glob("*.py"))
-    codes = set(re.findall(r'(?<![\w.])(?:error|warning|Finding)\(\s*"([a-z-]+)"', source))
+    codes = set(re.findall(r'(?<![\w.])(?:error|warning|report|Finding)\(\s*"([a-z-]+)"', source))
     assert {"relay-missing", "events-parked"} <= codes, "the search finds the codes"
     assert codes <= set(BY_HARM)
 

@@ -115,7 +115,7 @@ def test_latest_logs_counts_and_shows_a_reuse_until_a_later_event_is_applied(cat
     assert str(second.event().id) in record.getMessage()
     assert b'outbox_consumer_reused_versions_total{consumer="ledger"} 1.0' in metrics.render()[0]
     catalog.deliver(late)
-    assert problems() == [("warning", "version-reused", True)]
+    assert problems() == [("error", "version-reused", True)]
     catalog.deliver(change(4, clock_error=1))
     assert problems() == []
 

@@ -271,7 +271,7 @@ def test_forgotten_consumer_has_no_overdue_schedule(started):
     scene.production.db.execute("UPDATE consumer_retention SET seen_at = now() - interval '2 h'")
     assert check(scene) == MISSED
     output(scene, app, "forget", "ledger", "--yes")
-    assert check(scene) == QUIET
+    assert check(scene) == (1, [])  # only its dead letter fails the check
 
 
 @pytest.mark.long

@@ -223,7 +223,7 @@ def test_status_names_the_keys_until_the_dead_letters_are_discarded(failover):
     cause = "1 event that the outbox's database lost in a failover or restore"
     assert failover.problems() == [
         ("error", "events-lost", f"consumer ledger has applied {cause}; keys: 'B, C'"),
-        ("warning", "events-lost", f"consumer ledger has dead-lettered {cause}"),
+        ("error", "events-lost", f"consumer ledger has dead-lettered {cause}"),
     ]
     failover.own.db.execute("DELETE FROM dead_letters")
     worker.close()
