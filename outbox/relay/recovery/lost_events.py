@@ -16,7 +16,7 @@ from outbox.relay.streams import Streams
 from outbox.store import Batch, Connection, read_only_transaction
 from outbox.store.windows import BEGINNING
 from outbox.telemetry import EventsLost
-from outbox.transport import Marker, batch_number, is_queue
+from outbox.transport import Marker, batch_number, is_queue, streams_of
 from outbox.transport.stream.lookup import id_of, label_of
 from outbox.transport.stream.replies import entry_order
 
@@ -57,6 +57,18 @@ class LostEventFinder:
         self._lists = context.capabilities.lost_entries
         self._reported: dict[str, Marker] = {}
         self._scan_timed_out = False  # the outbox is too large to scan
+
+    def idle_streams(self) -> list[str]:
+        """Return the streams that have a consumer, but no retained batch.
+
+        A failover can lose a stream's groups together with its first batch. The consumers' reports still name it.
+        """
+        lanes = self._context.settings.lanes
+        reports = self._context.capabilities.reports.read().values()
+        topics = {topic for report in reports for topic in report.topics}
+        reported = [name for topic in topics for name in streams_of(topic, lanes.get(topic, 1))]
+        names = {*self._streams.declared, *reported}
+        return sorted(name for name in names if name not in self._streams and not is_queue(name))
 
     def report(self, connection: Connection, name: str, marker: Marker) -> None:
         """List and log a stream's events that PostgreSQL lost in a failover or restore.

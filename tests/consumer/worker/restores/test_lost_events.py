@@ -488,6 +488,23 @@ def test_relay_publishes_nothing_until_the_list_is_stored(failover, monkeypatch)
 
 
 @pytest.mark.long
+@pytest.mark.parametrize("has_other_topic", [False, True])
+def test_first_events_of_a_topic_are_reported_without_a_later_one(failover, has_other_topic):
+    if has_other_topic:
+        failover.publish(Order.ANY, 1, topic="other")
+    failover.backup = failover.outbox.one("SELECT coalesce(max(position), 0), count(*) FROM outbox")
+    worker = failover.worker()
+    lost = failover.publish(Order.ANY, 1, 2)
+    failover.run(worker)
+    failover.lose()
+    failover.outbox.db.execute("DELETE FROM outbox_group")
+    Store().epochs.open(failover.outbox.db, 2)  # as on a promoted standby
+    drain(failover.relay)
+    eventually(lambda: worker.run_once() is not None and failover.letters())
+    assert failover.letters() == [(each, "lost_applied") for each in lost]
+
+
+@pytest.mark.long
 def test_worker_continues_if_redis_denies_the_list(failover, monkeypatch, caplog):
     denied = AccessDenied("no permissions", "NOPERM")
     monkeypatch.setattr(LostEntries, "read", lambda _, cursors: dict.fromkeys(cursors, denied))
