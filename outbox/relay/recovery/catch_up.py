@@ -95,10 +95,10 @@ class CatchUp:
         self._losses.record_progress(readable)
 
     def _check_idle_streams(self) -> None:
-        """Find lost events in the streams without retained batches, of which only the groups are known."""
+        """Find lost events in the streams without retained batches."""
         transport = self._context.transport
         connection = self._context.connect()
-        idle = [name for name in self._streams.declared if name not in self._streams and not is_queue(name)]
+        idle = self._lost_events.idle_streams()
         markers = check_marker_owners(transport, self._epochs.identity, transport.markers(idle))
         for name, marker in markers.items():
             if not isinstance(marker, Marker) or marker.epoch >= self._epochs.current:
