@@ -5,6 +5,8 @@ periodically, and records each entry before it processes anything else:
 
 * An event that was not applied becomes a dead letter. Its ledger row makes any delivery of the entry a duplicate.
 * An event that was applied gets a dead letter as a notice, and its version is revoked.
+* An event of a kept copy gets no dead letter, because the outbox's new epoch starts a resync, which repairs or reports
+  its row. The exception is a topic with several outboxes, in which a resync cannot find a row whose insertion was lost.
 * An event that is published after it was listed is in the outbox after all, usually because its producer recorded it
   again with the same ID. Both steps are then undone.
 """
@@ -13,6 +15,7 @@ from __future__ import annotations
 
 import time
 import uuid
+from collections import Counter
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 
@@ -20,6 +23,7 @@ from consumer.handlers.options import DAY_SECONDS
 from consumer.ledger import Connection, DeadLetter, LeasedRetry
 from consumer.ledger.lost_events import LostEvents
 from consumer.ledger.operator.actions import OperatorActions
+from consumer.ledger.outboxes import KnownOutboxes
 from consumer.ledger.statements import LOCK_TIMEOUT_SECONDS
 from consumer.processing.decoding import decode
 from consumer.processing.failures.policy import ProcessingLimits
@@ -30,7 +34,7 @@ from outbox.errors import AccessDenied, NodeUnavailable, TransportError, WrongKe
 from outbox.loggers import Logger
 from outbox.postgres import isolation
 from outbox.telemetry.repeats import Throttle
-from outbox.transport import Delivery
+from outbox.transport import Delivery, topic_of
 from outbox.transport.reports import LOST, LOST_APPLIED
 from outbox.transport.stream.lost import LostEntries, LostEntry
 from outbox.transport.stream.replies import entry_order
@@ -53,6 +57,7 @@ class LostEventTracker:
         self._ledger = context.gateway.ledger
         self._lists = None if context.consumer.has_queues else context.capabilities.lost_entries
         self._queries = LostEvents(self._ledger.consumer, self._ledger.schema)
+        self._outboxes = KnownOutboxes(self._ledger.consumer, self._ledger.schema)
         self._actions = OperatorActions(self._ledger.consumer, self._ledger.schema)
         self._retention_seconds = context.settings.ledger_retention_days * DAY_SECONDS
         self._subscription = subscription
@@ -165,6 +170,7 @@ class LostEventTracker:
         failed = [event_id for event_id in items.keys() - unapplied if outcomes.get(event_id) == "dead"]
         if failed:
             unapplied |= self._queries.delete_failures(connection, failed)
+        resynced = self._resynced(connection, items)
         letters = []
         for event_id, item in sorted(items.items(), key=lambda each: -each[1].version):
             is_applied = outcomes.get(event_id) == "applied"
@@ -173,11 +179,19 @@ class LostEventTracker:
                     self._queries.revoke_version(connection, entity, item.version)
             elif event_id in unapplied and item.ordering_key:
                 ledger.key_backlog.finish(connection, item.ordering_key, event_id, None)
-            if is_applied or event_id in unapplied:
+            if (is_applied or event_id in unapplied) and event_id not in resynced:
                 reason = LOST_APPLIED if is_applied else LOST
                 letters.append(DeadLetter(item.delivery, item.event, reason, _ERRORS[reason], int(is_applied)))
         ledger.dead_letters.insert(connection, letters[::-1])
         return letters
+
+    def _resynced(self, connection: Connection, items: dict[uuid.UUID, Item]) -> set[uuid.UUID]:
+        """Return the events whose only effect is on a kept copy that a resync compares in full."""
+        copied = {event_id: item for event_id, item in items.items() if item.handler and item.handler.copy}
+        if not copied:
+            return set()
+        outboxes = Counter(each.topic for each in self._outboxes.all(connection) if not each.retired)
+        return {event_id for event_id, item in copied.items() if outboxes[topic_of(item.delivery.stream)] <= 1}
 
     def _follows_listing(self, delivery: Delivery) -> bool:
         listed_ms = self._listed_ms.get(delivery.fields.get(b"id", b""))

@@ -2,12 +2,15 @@
 
 from types import SimpleNamespace
 
+import psycopg
 import pytest
 
+from outbox import Event, record
 from outbox.errors import DatabaseUnavailable, StaleConsumer
 from outbox.transport.copies import Differences
 from tests.faults.recorded.services import client_programs
 from tests.faults.test_restore_in_place import SingleDatabase
+from tests.support.copies import copying
 from tests.support.restore import expire_lease
 from tests.support.waiting import eventually
 
@@ -16,6 +19,7 @@ pytestmark = pytest.mark.long
 CHANGES = (
     "INSERT INTO products VALUES (99); UPDATE products SET cents = 0 WHERE id = 1; DELETE FROM products WHERE id = 2"
 )
+RECORDED_AS_LOST = "SELECT count(*) FROM processed_messages WHERE consumer = 'lost:store'"
 #: A running worker reports the restore with these errors, which `Worker.run` retries.
 RETRIED = (DatabaseUnavailable, StaleConsumer)
 
@@ -51,13 +55,38 @@ def test_copy_follows_a_producer_that_has_lost_commits(services, tmp_path):
     services.relay()
     assert services.until_compared("restore").differences == Differences(missing=1, different=1, kept=1)
     assert services.differing() == {("(99,,)",)}
-    services.until(lambda: services.store.value("SELECT count(*) FROM dead_letters WHERE reason = 'lost_applied'"))
-    assert services.summary().dead_letters == 0
+    services.until(lambda: services.store.value(RECORDED_AS_LOST))
+    assert services.store.value("SELECT count(*) FROM dead_letters") == 0
 
     # These events must not be taken for older than those that were lost.
     services.catalog.execute("UPDATE products SET cents = 7; INSERT INTO products VALUES (99, 7)")
     services.until_equal()
     assert services.resync() == Differences()
+
+
+@pytest.mark.parametrize(("has_second_outbox", "types"), [(False, "noted"), (True, "noted product.saved")])
+def test_lost_event_is_dead_lettered_if_no_resync_covers_it(services, tmp_path, has_second_outbox, types):
+    consumer = copying()
+    consumer.on("noted")(lambda event, session: None)
+    services.create()
+    services.start(consumer)
+    services.catalog.execute("UPDATE products SET name = 'backed up'")
+    services.until_equal()
+    backup = back_up(services.catalog, tmp_path)
+    with psycopg.connect(services.catalog.url) as connection:
+        record(connection, Event(topic="products", type="noted", payload={}))
+    services.catalog.execute("INSERT INTO products VALUES (99)")
+    services.until_equal()
+    if has_second_outbox:
+        services.store.execute("INSERT INTO consumer_outboxes VALUES ('store', 'products', 'eu', 1)")
+
+    services.stop(services.loops[0])
+    backup.restore()
+    expire_lease(services)
+    services.relay()
+    services.until(lambda: services.store.value(RECORDED_AS_LOST))
+    letters = "SELECT string_agg(type, ' ' ORDER BY type) FROM dead_letters WHERE reason = 'lost_applied'"
+    assert services.store.value(letters) == types
 
 
 def test_restored_consumer_catches_up_with_the_source(services, tmp_path):
