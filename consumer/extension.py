@@ -7,6 +7,7 @@ from dataclasses import replace
 from typing import Any, cast
 
 from consumer.copies.state import list_copies
+from consumer.ledger.feeds import refused_topics
 from consumer.ledger.operator.event_records import event_records, failed_events
 from consumer.ledger.operator.inspection import (
     consumers_with_writers,
@@ -52,6 +53,7 @@ def stored_consumers(connection: Connection, schema: str) -> dict[str, ConsumerS
     scheduled = schedules(connection, schema) or {}
     reused_versions = reuse_summaries(connection, schema) or {}
     copies = _copy_summaries(connection, schema)
+    refused = refused_topics(connection, schema)
     topics: dict[str, list[str]] = {name: [] for name in (*failures, *gaps, *paused)}
     for name, topic, _ in subscriptions(connection, schema) or ():
         topics.setdefault(name, []).append(topic)
@@ -63,6 +65,7 @@ def stored_consumers(connection: Connection, schema: str) -> dict[str, ConsumerS
             gaps=gaps.get(name, []),
             reused_versions=reused_versions.get(name, []),
             copies=copies.get(name, []),
+            refused_topics=refused.get(name, []),
             is_local=True,
             schedules=scheduled.get(name, []) if topics[name] else [],  # `consumer forget` leaves their rows
         ).with_pause(paused.get(name))

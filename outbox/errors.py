@@ -250,6 +250,29 @@ class StaleConsumer(OutboxError):
         self.is_permanent = is_permanent
 
 
+class OutboxRefused(StaleConsumer):
+    """A topic is published by another outbox than the one that fed the consumer's database, so the worker waits.
+
+    To do: correct the worker's ``REDIS_URL`` or ``OUTBOX_KEY_PREFIX``. If the producer's database was recreated, run
+    ``consumer adopt``.
+
+    Attributes:
+        topics: The topics, or the queues as ``queue/NAME``.
+    """
+
+    def __init__(self, consumer: str, topics: list[str]) -> None:
+        OutboxError.__init__(
+            self,
+            f"consumer {consumer} refuses the outbox that publishes {', '.join(topics)} in this Redis, because another "
+            "one has fed its database. Check REDIS_URL and OUTBOX_KEY_PREFIX. If the producer's database was "
+            f"recreated, run: consumer adopt {consumer}",
+        )
+        self.consumer = consumer
+        self.topics = topics
+        self.is_copy = False
+        self.is_permanent = True
+
+
 class AlreadySealed(OutboxError):
     """Another relay sealed this batch number first, or a pooler switched servers.
 

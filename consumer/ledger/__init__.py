@@ -13,6 +13,7 @@
 * `bound_values`: keeps payloads out of the text of a statement, on any driver.
 * `checkpoints`: detection of restores and copies (``consumer_checkpoints``, ``consumer_positions``).
 * `outboxes`: the outboxes that a consumer has found (``consumer_outboxes``).
+* `feeds`: their identities, by which a worker refuses another outbox.
 * `pauses`: consumers that an operator has paused (``consumer_pauses``).
 * `polls`: whether a worker's periodic statements can find anything.
 * `schedules`: the progress of periodic jobs (``consumer_schedules``).

@@ -15,6 +15,7 @@ from consumer.ledger.roles import CONSUMING, DEAD_LETTERS, MAINTENANCE, ROLES
 from consumer.ledger.session import current_schema
 from consumer.operations.checkpoint_checks import check_checkpoints
 from consumer.operations.connection_checks import check_connections
+from consumer.operations.feeds import check_feeds
 from consumer.operations.publishers import published_outboxes
 from consumer.operations.views import printed_reason
 from consumer.processing.joined.startup import open_database
@@ -112,6 +113,7 @@ def examine(
             examination.add(_relay(router, consumer, settings, named))
             if has_tables:
                 examination.add(check_checkpoints(router, consumer.name, [*streams, *side_streams], settings))
+                examination.add(check_feeds(router, consumer, settings))
     examination.add(clocks(facts, servers, limits))
     return examination.findings
 

@@ -12,6 +12,7 @@ from consumer.worker.crashes.expiry import EarlyExpiry
 from consumer.worker.crashes.peers import PeerWatch
 from consumer.worker.crashes.recovery import CrashRecovery
 from consumer.worker.deliveries import Deliveries
+from consumer.worker.feeds import FeedGuard
 from consumer.worker.fetching.fetcher import Fetcher
 from consumer.worker.outboxes import OutboxTracker
 from consumer.worker.pausing.limits import FailureLimits
@@ -76,7 +77,8 @@ class Parts:
         self.outboxes = OutboxTracker(context, self.subscription, streams_changed)
         self.copies = self._create_copies(context)
         self.limits = FailureLimits(context, poller, StatusReporter(context, self.outboxes, self.copies))
-        self.lost_events = LostEventTracker(context, self.subscription)
+        self.feeds = FeedGuard(context, self.subscription)
+        self.lost_events = LostEventTracker(context, self.subscription, self.feeds)
         self.before_read = Scheduler()
         self.fetcher = Fetcher(
             context,
@@ -88,6 +90,7 @@ class Parts:
             self.lost_events,
             self.lanes,
             poller=poller,
+            feeds=self.feeds,
             start_times=self.start_times,
             before_read=self.before_read,
             suspects=suspects,

@@ -50,6 +50,7 @@ class PeriodicWork:
 
         every(0, self._reclaim_jobs)
         every(INTERVAL_SECONDS, maintenance.maintain_partitions, Timer(inherited))
+        self._feeds = every(INTERVAL_SECONDS, parts.feeds.verify)  # before anything that Redis says is stored
         self._discovery = paced(POLL_SECONDS, parts.outboxes.discover, resting_seconds=RESTING_POLL_SECONDS)
         every(0, parts.subscription.refresh)  # validates the settings before anything is purged
         # Due at every start, because it registers the topics.
@@ -87,6 +88,7 @@ class PeriodicWork:
         """Call after an outage, from which either server may return with an earlier state."""
         self._parts.peers.read_soon()
         self._parts.outboxes.reset()
+        self._verify_feeds_again()
         self._discovery.trigger()
         self._verification.trigger()
         self._screening.trigger()  # the error may have interrupted the check of the kept deliveries
@@ -94,6 +96,7 @@ class PeriodicWork:
     def streams_changed(self) -> None:
         self._pace.wake()
         self._parts.gaps.poll_soon()
+        self._feeds.trigger()
         self._verification.trigger()
         if self._parts.lanes:
             self._parts.lanes.timer.trigger()
@@ -104,7 +107,12 @@ class PeriodicWork:
         self._registration.trigger()  # either server may have lost the start times
         self._parts.peers.read_soon()
         self._parts.lost_events.rewind()
+        self._verify_feeds_again()
         self._screening.trigger()
+
+    def _verify_feeds_again(self) -> None:
+        self._parts.feeds.reset()
+        self._feeds.trigger()
 
     def _reclaim_jobs(self) -> None:
         """Reclaim abandoned jobs in every queue, even if this worker is paused or its own queues are unusable.

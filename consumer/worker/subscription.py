@@ -51,6 +51,7 @@ class Subscription:
     The attributes hold qualified names. They are replaced, never modified, because other threads read them.
 
     Attributes:
+        outboxes: Each topic's unnamed outbox, and then the named ones.
         published: The lanes and queues of every outbox.
         replay_streams: The replay stream of each outbox's topic, by the topic's first lane.
         streams: Both.
@@ -62,6 +63,7 @@ class Subscription:
         self._consumer = context.consumer
         self._settings = context.settings
         self._transport = context.transport
+        self.outboxes: list[KnownOutbox] = []
         self.published: list[str] = []
         self.replay_streams: dict[str, str] = {}
         self.streams: list[str] = []
@@ -108,6 +110,7 @@ class Subscription:
         if not self._consumer.has_queues:
             replay_streams = {streams[0]: replay_stream_of(streams[0], self._consumer.name) for streams in lanes}
         self.replay_streams = replay_streams
+        self.outboxes = [*unnamed, *named]
         self.published = published
         self.streams = [*published, *replay_streams.values()]
         self.joined = {stream for outbox in named if outbox.joined for stream in outbox.streams}

@@ -427,4 +427,4 @@ CREATE TABLE consumer_schema_version (
     CONSTRAINT consumer_schema_version_pkc PRIMARY KEY (version_num)
 );
 
-INSERT INTO consumer_schema_version VALUES ('consumer_0023');
+INSERT INTO consumer_schema_version VALUES ('consumer_0024');

@@ -45,6 +45,7 @@ _ADVISORY_WARNINGS: Final = frozenset(
         "database-copy",
         "database-fsync",
         "database-rights",
+        "outbox-refused",
         "publication",
         "search-path",
     }

@@ -133,6 +133,7 @@ class Registrar:
             for consumer in self._context.capabilities.reports.read().values()
             for stream in streams
             if topic_of(stream) in consumer.topics
+            and topic_of(stream) not in consumer.refused_topics
             and not is_queue(stream)
             and consumer.name not in self._streams.declared.get(stream, {})
         ]

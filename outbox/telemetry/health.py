@@ -17,7 +17,7 @@ from datetime import UTC, datetime
 from typing import Final, Literal
 
 from outbox import clock
-from outbox.errors import StaleConsumer, StaleRelay, TransportError
+from outbox.errors import OutboxRefused, StaleConsumer, StaleRelay, TransportError
 
 #: Size of a heartbeat record.
 HEARTBEAT_BYTES: Final = 512
@@ -199,6 +199,8 @@ def outage_reason(error: BaseException) -> str:
     """Describe why a loop is waiting after this error. Addresses and data are left to the log."""
     if isinstance(error, TransportError):
         return f"Redis is unavailable or rejected a command: {error.code}"
+    if isinstance(error, OutboxRefused):
+        return "the outbox that publishes to this Redis is refused"
     if isinstance(error, StaleConsumer):
         return "this database is refused as a copy" if error.is_copy else "waiting to take over from another database"
     if isinstance(error, StaleRelay):

@@ -51,6 +51,11 @@ def replay_stream_of(stream: str, consumer: str) -> str:
     return qualified(replay_stream(topic_of(stream), consumer), outbox_of(stream))
 
 
+def is_replay_stream(stream: str) -> bool:
+    """Return whether a stream is a consumer's private replay stream."""
+    return ":@" in stream
+
+
 def topic_of(stream: str) -> str:
     """Return the topic of a stream. Topic names contain no colon."""
     return stream.partition(":")[0]

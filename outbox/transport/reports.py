@@ -2,6 +2,7 @@
 
 The hash ``{@consumers}`` has one field per consumer: the Redis time in seconds, a space, and a JSON object. A worker
 whose database is refused writes the field ``NAME refused`` instead, which the accepted workers do not overwrite.
+The field ``NAME outboxes`` lists the topics whose outbox a worker refuses (`consumer.worker.feeds`).
 The field ``NAME gaps`` lists the streams with pending gaps, for retention (`outbox.relay.pending_gaps`).
 The fields ``NAME worker …`` belong to `outbox.transport.workers`.
 Delivery never depends on reports. They contain no payloads or error messages.
@@ -47,6 +48,7 @@ SUMMARY_KEYS: Final = 5
 
 _REFUSED: Final = " refused"
 _GAPS: Final = " gaps"
+_OUTBOXES: Final = " outboxes"
 #: Scripts that write a field with the Redis time, and read that time with all fields.
 WRITE_SCRIPT: Final = "return redis.call('HSET', KEYS[1], ARGV[1], redis.call('TIME')[1] .. ' ' .. ARGV[2])"
 READ_SCRIPT: Final = "return {redis.call('TIME')[1], redis.call('HGETALL', KEYS[1])}"
@@ -214,6 +216,7 @@ class ConsumerStatus:
             listed. None if there is no report, or the worker's version is 0.5.0 or earlier.
         copies: Its kept copies, from its tables if they are readable.
         paused_topics: The copied topics that a limit has paused separately, each with a value as for `paused`.
+        refused_topics: The topics whose outbox a running worker refuses, because another one has fed its database.
     """
 
     name: str
@@ -236,6 +239,7 @@ class ConsumerStatus:
     ignored_types: list[str] | None = None
     copies: list[CopySummary] = field(default_factory=list)
     paused_topics: dict[str, str] = field(default_factory=dict)
+    refused_topics: list[str] = field(default_factory=list)
 
     def with_pause(self, pause: Pause | None) -> ConsumerStatus:
         """Return a copy that has an operator's pause, if one is given."""
@@ -327,6 +331,11 @@ class ConsumerReports:
         """Report that one of a consumer's databases is refused as a copy."""
         self.write(name + _REFUSED, topics, (), None)
 
+    def write_refused_topics(self, name: str, topics: Sequence[str]) -> None:
+        """Replace the list of topics whose outbox a worker refuses."""
+        text = json.dumps({"topics": list(topics)})
+        run_command(self._servers, self._key, (b"EVAL", WRITE_SCRIPT, 1, self._key, name + _OUTBOXES, text))
+
     def write_pending_gaps(self, name: str, streams: Sequence[str]) -> None:
         """Replace the list of streams in which a consumer has a pending gap."""
         text = json.dumps({"streams": list(streams)})
@@ -354,6 +363,9 @@ class ConsumerReports:
             refusal, name = reports.pop(field_name), field_name.removesuffix(_REFUSED)
             report = reports.get(name) or ConsumerStatus(name, refusal.topics)
             reports[name] = replace(report, refused_seconds=refusal.reported_seconds)
+        for name, topics in _refused_topics(values, now).items():
+            report = reports.get(name) or ConsumerStatus(name, topics)
+            reports[name] = replace(report, refused_topics=topics)
         return reports
 
     def read_outcomes(self) -> dict[str, tuple[ConsumerStatus, Outcomes | None]]:
@@ -402,7 +414,7 @@ class ConsumerReports:
 
     def delete(self, name: str) -> bool:
         """Delete a consumer's report, unless the ACL denies access. Return whether it existed."""
-        fields = name, name + _REFUSED, name + _GAPS
+        fields = name, name + _REFUSED, name + _GAPS, name + _OUTBOXES
         try:
             return bool(run_command(self._servers, self._key, (b"HDEL", self._key, *fields)))
         except (AccessDenied, WrongKeyType):
@@ -413,6 +425,18 @@ def _decode(value: bytes, now: int) -> tuple[float, Any]:
     """Return a field's age in seconds and its JSON object."""
     written_at, _, text = value.partition(b" ")
     return float(max(0, now - int(written_at))), json.loads(text)
+
+
+def _refused_topics(values: dict[bytes, bytes], now: int) -> dict[str, list[str]]:
+    """Return the current lists of `ConsumerReports.write_refused_topics`, by consumer."""
+    refused = {}
+    for raw, value in values.items():
+        with suppress(ValueError, KeyError, TypeError, OverflowError):
+            if (name := raw.decode()).endswith(_OUTBOXES):
+                age, report = _decode(value, now)
+                if report["topics"] and age <= CURRENT_REPORT_SECONDS:
+                    refused[name.removesuffix(_OUTBOXES)] = list(map(str, report["topics"]))
+    return refused
 
 
 def _parse(name: str, value: bytes, now: int) -> ConsumerStatus:

@@ -127,6 +127,7 @@ class Delivery:
         count: The delivery count, starting at 1.
         precedes_start: Set by a worker whose consumer begins with later events (``start="latest"``).
         is_screened: Set by a transport that found, right after reading it, that its stream has no lost events.
+        owner: Set by a transport to the outbox that owned its stream after the read, or to an empty string if none did.
     """
 
     stream: str
@@ -135,6 +136,7 @@ class Delivery:
     count: int = 1
     precedes_start: bool = field(default=False, init=False, repr=False, compare=False)
     is_screened: bool = field(default=False, init=False, repr=False, compare=False)
+    owner: str | None = field(default=None, init=False, repr=False, compare=False)
     _event: Envelope | None = field(default=None, init=False, repr=False, compare=False)
 
     def event(self) -> Envelope:

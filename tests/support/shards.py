@@ -44,8 +44,8 @@ class Shards:
         self.all, self.ids, self.origins, self.failing = [], [], {}, set()
         self.own = self.database()
 
-    def database(self):
-        return Database(self._new_url(), self._stack)
+    def database(self, url=None):
+        return Database(url or self._new_url(), self._stack)
 
     def add(self, name, *, start=True, **settings):
         shard = self._stack.enter_context(Shard(self._new_url(), self._redis_url, self.prefix))

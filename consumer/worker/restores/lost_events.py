@@ -29,6 +29,8 @@ from consumer.processing.decoding import decode
 from consumer.processing.failures.policy import ProcessingLimits
 from consumer.processing.outcomes import IGNORED, Item
 from consumer.worker.context import WorkerContext
+from consumer.worker.deliveries import claimed
+from consumer.worker.feeds import FeedGuard
 from consumer.worker.subscription import Subscription
 from outbox.errors import AccessDenied, NodeUnavailable, TransportError, WrongKeyType
 from outbox.loggers import Logger
@@ -51,7 +53,8 @@ _ERRORS = {
 class LostEventTracker:
     """Follows the lists of one worker's streams. Does nothing for queues, or on a transport without the lists."""
 
-    def __init__(self, context: WorkerContext, subscription: Subscription) -> None:
+    def __init__(self, context: WorkerContext, subscription: Subscription, feeds: FeedGuard) -> None:
+        self._feeds = feeds
         self._consumer = context.consumer
         self._gateway = context.gateway
         self._ledger = context.gateway.ledger
@@ -77,6 +80,7 @@ class LostEventTracker:
 
         Raises:
             TransportError, DatabaseUnavailable: Repeat the call before processing the deliveries.
+            OutboxRefused: See `FeedGuard.verify`.
         """
         unchecked = set[str]()
         if self._lists is None:
@@ -92,7 +96,7 @@ class LostEventTracker:
         wanted = {each.stream for each in deliveries if may_have_waited or not each.is_screened}
         streams = [name for name in self._subscription.published if all_streams or name in wanted]
         while streams:
-            pages = self._lists.read({name: self._cursors[name] for name in streams})
+            pages = self._lists.read({name: self._cursors[name] for name in streams}, claimed(deliveries))
             streams = []
             for name, page in pages.items():
                 if isinstance(page, NodeUnavailable):
@@ -100,6 +104,7 @@ class LostEventTracker:
                 elif isinstance(page, TransportError):
                     self._handle_error(name, page, is_required=name in required)
                 elif page:
+                    self._feeds.verify()  # another outbox lists every event that it did not publish
                     self._record(self._lists, name, page)
                     streams.append(name)
         if self._listed_ms:

@@ -22,6 +22,7 @@
 --   'ready'    milliseconds until the next job is due (-1 for none)
 --   'overdue'  start time of the scan ('' if finished)
 --   'reclaim'  number of requeued jobs
+-- In the mode 'ready', a fourth item follows if there are jobs: a list of the owning outbox, or of false.
 
 local n, time = sizes(), clock()
 local mode, claim_ms, max_count = ARGV[1], tonumber(ARGV[2]), tonumber(ARGV[3])
@@ -188,4 +189,5 @@ end
 in_chunks('HSET', processing, running)
 in_chunks('ZADD', claims, deadlines)
 if #lost > 0 then trim(failed, history_size) end
+if mode == 'ready' and job_count > 0 then return {jobs, lost, detail, call('HMGET', metadata, 'outbox')} end
 return {jobs, lost, detail or ''}

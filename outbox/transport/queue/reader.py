@@ -10,6 +10,7 @@ from outbox.errors import TransportError, TransportUnavailable
 from outbox.transport.queue.codec import parse_deliveries
 from outbox.transport.queue.listeners import ListenerPool
 from outbox.transport.queue.scripts import CLAIM, log_lost
+from outbox.transport.redis.owners import set_owners
 from outbox.transport.redis.scripts import ScriptRunner
 from outbox.transport.redis.servers import Servers
 from outbox.transport.types import READ_BYTES, Delivery
@@ -76,9 +77,11 @@ class QueueReader:
             if isinstance(reply, TransportError):
                 failed[stream] = reply
                 continue
-            jobs, lost, due_ms = reply
+            jobs, lost, due_ms, *owner = reply
             log_lost(stream, lost)
-            deliveries += parse_deliveries(stream, jobs)
+            if claimed := parse_deliveries(stream, jobs):
+                set_owners(claimed, {stream: owner[0]})
+                deliveries += claimed
             if due_ms >= 0:
                 delay = min(delay, due_ms / 1000)
         if failed and not deliveries:

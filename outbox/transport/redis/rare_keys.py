@@ -19,17 +19,13 @@ class RareKeys:
         self._servers = servers
         self._next_attempt = Timer()
 
-    def read(self, calls: Sequence[Call]) -> list[Any]:
-        """Return the replies of calls that each read their routing key. See `Servers.run`."""
-        if not calls or self._are_absent([key for key, _ in calls]):
-            return [[] for _ in calls]
-        return self._servers.run(calls)
-
-    def _are_absent(self, keys: Sequence[str]) -> bool:
-        if len(keys) == 1 or not (self._servers.reads_together and self._next_attempt.is_due()):
-            return False
-        (count,) = self._servers.run([("", (b"EXISTS", *keys))])
-        if count == 0:
-            return True
-        self._next_attempt.reset(_RETRY_SECONDS)
-        return False
+    def read(self, calls: Sequence[Call], others: Sequence[Call] = ()) -> list[Any]:
+        """Return the replies of calls that each read their routing key, and then of `others`. See `Servers.run`."""
+        if len(calls) > 1 and self._servers.reads_together and self._next_attempt.is_due():
+            count, *replies = self._servers.run([("", (b"EXISTS", *(key for key, _ in calls))), *others])
+            if count == 0:
+                return [[] for _ in calls] + replies
+            self._next_attempt.reset(_RETRY_SECONDS)
+        if not (calls or others):
+            return []
+        return self._servers.run([*calls, *others])

@@ -30,6 +30,7 @@ from outbox.transport.redis.connect import connect
 from outbox.transport.redis.durability import max_wait_seconds, wait_commands
 from outbox.transport.redis.lease import Leases
 from outbox.transport.redis.outboxes import OutboxRegistry
+from outbox.transport.redis.owners import owner_call
 from outbox.transport.redis.pieces import SMALL_BYTES, PiecePublisher, Result, may_be_too_large, script_arguments
 from outbox.transport.redis.replies import is_too_old, parse_info, query_optional
 from outbox.transport.redis.scripts import PreparedRuns, Script, packed
@@ -163,7 +164,7 @@ class RelayedTransport:
         return found
 
     def owners(self, streams: Sequence[str]) -> dict[str, str | TransportError | None]:
-        replies = self._pipeline([(stream, (b"HMGET", f"{self._key(stream)}:relay", "outbox")) for stream in streams])
+        replies = self._servers.run([owner_call(self._key(stream)) for stream in streams]) if streams else []
         return {
             stream: reply if isinstance(reply, TransportError) else reply[0] and reply[0].decode(errors="replace")
             for stream, reply in zip(streams, replies, strict=True)

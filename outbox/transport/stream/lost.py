@@ -17,6 +17,7 @@ from dataclasses import dataclass
 from typing import Any
 
 from outbox.errors import TransportError
+from outbox.transport.redis.owners import owner_call, set_owners
 from outbox.transport.redis.rare_keys import RareKeys
 from outbox.transport.redis.servers import Command, Servers, run_command
 from outbox.transport.stream import lookup
@@ -65,13 +66,22 @@ class LostEntries:
 
     # --- the consumer's side ---
 
-    def read(self, cursors: Mapping[str, str]) -> dict[str, list[LostEntry] | TransportError]:
-        """Return the page of each stream's list that follows a `LostEntry.listed`."""
+    def read(
+        self, cursors: Mapping[str, str], deliveries: Sequence[Delivery] = ()
+    ) -> dict[str, list[LostEntry] | TransportError]:
+        """Return the page of each stream's list that follows a `LostEntry.listed`.
+
+        The same round trip sets `Delivery.owner` for those of `deliveries` that are from these streams and lack it.
+        """
+        unowned = [each for each in deliveries if each.owner is None and each.stream in cursors]
+        owned = {stream: owner_call(self._key_of(stream)) for stream in {each.stream for each in unowned}}
         keys = {stream: self._list_key(stream) for stream in cursors}
         commands = [(key, (b"XRANGE", key, f"({cursors[name]}", "+", b"COUNT", _PAGE)) for name, key in keys.items()]
+        replies = self._lists.read(commands, list(owned.values()))
+        set_owners(unowned, dict(zip(owned, replies[len(keys) :], strict=True)))
         return {
             stream: reply if isinstance(reply, TransportError) else list(map(_parse, parse_deliveries(stream, reply)))
-            for stream, reply in zip(keys, self._lists.read(commands), strict=True)
+            for stream, reply in zip(keys, replies[: len(keys)], strict=True)
         }
 
     def first_receipt(self, stream: str) -> str | None:

@@ -21,8 +21,9 @@ from typing import Any
 
 from outbox.errors import GroupLost, TransportError
 from outbox.transport.capabilities import Capabilities
-from outbox.transport.naming import topic_of
+from outbox.transport.naming import is_replay_stream, topic_of
 from outbox.transport.protocol import PendingEntry
+from outbox.transport.redis.owners import owner_call, set_owners
 from outbox.transport.redis.relayed import RelayedTransport
 from outbox.transport.redis.replies import raise_unless_recoverable
 from outbox.transport.redis.scripts import Script
@@ -140,22 +141,25 @@ class StreamTransport(RelayedTransport):
         keys = [self._key(stream) for stream in streams]
         found = None
         if block and self._servers.reads_together:
-            found = self._read_and_screen(keys, command(keys))
+            found = self._read_and_screen(streams, command(keys))
         if found is None:
             found = self._read_deliveries(self._servers.read((group, consumer), keys, command, block_seconds))
         return found
 
-    def _read_and_screen(self, keys: Sequence[str], read: Command) -> list[Delivery] | None:
-        """Look for lists of lost events in the round trip of a read. Return None if the keys need a read each.
+    def _read_and_screen(self, streams: Sequence[str], read: Command) -> list[Delivery] | None:
+        """Look for lost events and owners in the round trip of a read. Return None if the streams need a read each.
 
-        Redis runs the second command when the read ends, so it finds every list that precedes the entries.
+        Redis runs the other commands when the read ends, so they find every list and owner that precedes the entries.
         """
-        entries, lists = self._servers.run([("", read), ("", (b"EXISTS", *map(list_key, keys)))])
+        exists = (b"EXISTS", *(list_key(self._key(stream)) for stream in streams))
+        owned = {stream: owner_call(self._key(stream)) for stream in streams if not is_replay_stream(stream)}
+        entries, lists, *owners = self._servers.run([("", read), ("", exists), *owned.values()])
         if isinstance(entries, TransportError) and entries.code == "CROSSSLOT":
             return None
         found = self._read_deliveries([or_raise(entries)])
         for delivery in found:
             delivery.is_screened = lists == 0
+        set_owners(found, dict(zip(owned, owners, strict=True)))
         return found
 
     def _read_deliveries(self, replies: Iterable[Any]) -> list[Delivery]:

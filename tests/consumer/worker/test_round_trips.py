@@ -111,6 +111,7 @@ def test_lone_event_takes_one_read_and_one_transaction(counted):
         "Redis round trips": 1,
         "xreadgroup": 1,
         "exists": 1,  # the list of lost events
+        "hmget": 1,  # the stream's owner
         "SQL round trips": 3,  # the ledger insert, the handler's statement and the commit
         "SQL statements": 7,  # also BEGIN, a savepoint with its release, and the insert's result
     }
@@ -195,7 +196,7 @@ def test_idle_read_is_a_single_round_trip(counted):
     loop_clock.advance(QUIET_SECONDS + 1)
     for _ in range(3):  # the periodic checks
         counted.cost_of(0)
-    assert counted.cost_of(0) == {"Redis round trips": 1, "xreadgroup": 1, "exists": 1}
+    assert counted.cost_of(0) == {"Redis round trips": 1, "xreadgroup": 1, "exists": 1, "hmget": 1}
 
 
 @pytest.mark.long
@@ -213,4 +214,4 @@ def test_read_of_a_lone_event_finds_that_it_is_listed_as_lost(counted):
 def test_reclaim_scan_takes_one_round_trip_for_all_streams(counted):
     counted.worker._fetcher._reclaimer._next_scan.trigger()
     cost = Counter(counted.cost_of(0)) + Counter(counted.cost_of(0))  # a scan precedes every other read
-    assert cost == {"Redis round trips": 3, "xreadgroup": 2, "exists": 2, "xpending": 2}
+    assert cost == {"Redis round trips": 3, "xreadgroup": 2, "exists": 2, "hmget": 2, "xpending": 2}

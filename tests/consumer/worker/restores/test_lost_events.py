@@ -507,7 +507,7 @@ def test_first_events_of_a_topic_are_reported_without_a_later_one(failover, has_
 @pytest.mark.long
 def test_worker_continues_if_redis_denies_the_list(failover, monkeypatch, caplog):
     denied = AccessDenied("no permissions", "NOPERM")
-    monkeypatch.setattr(LostEntries, "read", lambda _, cursors: dict.fromkeys(cursors, denied))
+    monkeypatch.setattr(LostEntries, "read", lambda _, cursors, _deliveries: dict.fromkeys(cursors, denied))
     _, first = begin(failover, Order.ANY)
     assert (failover.effects(), actions(caplog) & {"lost_events_denied"}) == (first, {"lost_events_denied"})
 

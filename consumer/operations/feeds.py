@@ -1,0 +1,41 @@
+"""Find the outboxes that a consumer's workers would refuse, for ``consumer doctor`` and ``consumer adopt``."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import closing
+
+from consumer.handlers import Consumer
+from consumer.ledger import Connection
+from consumer.ledger.feeds import Feed, Feeds, refused_topics, topics_of
+from consumer.settings import ConsumerSettings
+from consumer.worker.feeds import owned_feeds, refused_feeds
+from outbox.diagnostics.judge.consumer_problems import refused_outbox
+from outbox.doctor import Finding, connect, ok, warning
+from outbox.transport import Router
+
+
+def find_refused(connection: Connection, router: Router, name: str, schema: str) -> list[Feed]:
+    """Compare the owners in Redis with the database, as a worker does. Changes nothing.
+
+    Raises:
+        TransportError: Redis failed.
+    """
+    stored = Feeds(name, schema).all(connection)
+    outboxes = [feed.outbox for feed in stored if feed.identities]
+    owners = router.owners([stream for outbox in outboxes for stream in outbox.streams])
+    return refused_feeds(connection, stored, owned_feeds(outboxes, owners))
+
+
+def check_feeds(router: Router, consumer: Consumer, settings: ConsumerSettings) -> Iterator[Finding]:
+    """Report an owner that is refused in this Redis, or else one that a running worker refuses in its own."""
+    with closing(connect(settings, "consumer doctor")) as connection:
+        refused = find_refused(connection, router, consumer.name, settings.schema_name)
+        elsewhere = refused_topics(connection, settings.schema_name).get(consumer.name)
+    if topics := [topic for topic in topics_of(refused) if topic in consumer.topics]:
+        yield refused_outbox(consumer.name, topics)
+    elif elsewhere:  # an error would block the deployment of the right settings
+        problem = refused_outbox(consumer.name, elsewhere)
+        yield warning("outbox-refused", f"with another worker's Redis, {problem.what}", problem.do)
+    else:
+        yield ok("outbox-refused", "no topic is published by an outbox other than the one that fed it before")
