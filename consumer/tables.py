@@ -410,6 +410,8 @@ def metadata(schema: str = "public") -> MetaData:
             server_default=text("false"),
             doc="whether it appeared after the consumer's first start, which then receives all its events",
         ),
+        Column("identities", ARRAY(Text), doc="of the outboxes that may own its streams; NULL until one is found"),
+        Column("refused_at", time, doc="when a worker last refused another owner"),
         PrimaryKeyConstraint("consumer", "topic", "outbox"),
         info={"doc": "The outboxes that each consumer has found. Ledger retention covers all but the retired ones."},
     )

@@ -18,8 +18,10 @@ from consumer.cli.options import Schema, Target, Yes, load_settings
 from consumer.handlers import Consumer
 from consumer.ledger import Ledger
 from consumer.ledger.checkpoints import Checkpoints
+from consumer.ledger.feeds import Feeds, topics_of
 from consumer.ledger.lost_events import LostEvents
 from consumer.ledger.outboxes import KnownOutbox
+from consumer.operations.feeds import find_refused
 from consumer.operations.lost_versions import repair_lost_version
 from consumer.operations.publishers import published_outboxes, stream_owners
 from consumer.operations.reconcile import Found, Report, repairable
@@ -306,25 +308,46 @@ def _json(report: Report) -> Iterator[str]:
 
 
 def adopt(name: _Name, schema: Schema = None, yes: Yes = False, as_json: Json = False) -> None:
-    """Allow a database that was refused as a copy to replace the one that a consumer used before.
+    """End a consumer's refusal: of its database as a copy, or of the outbox that now publishes its topics.
 
-    Its workers take over once those on the other database have stopped, and request the events that it lacks. A restore
-    or failover does not need this command.
+    A database that was refused as a copy takes over once the workers on the other database have stopped, and requests
+    the events that it lacks. Otherwise the outbox that publishes to REDIS_URL replaces the one that fed the consumer
+    before. A restore or failover does not need this command.
 
     Example: consumer adopt wallet
     """
-    confirm_or_abort(f"Let this database take over the streams of consumer {name}?", yes=yes, as_json=as_json)
     settings = load_settings(schema)
     with connections.connect(settings.database_url.get_secret_value(), "consumer adopt", autocommit=True) as connection:
         schemas.check_revision(connection, "consumer", settings.schema_name)
-        was_refused = Checkpoints(name, settings.schema_name).clear_refusal(connection)
-    if not was_refused:
-        raise SettingsError(
-            f"this database is not refused for consumer {name!r} in schema {settings.schema_name!r}; "
-            "check the name and DATABASE_URL"
-        )
-    message = f"this database takes over for consumer {name} once the workers on the other database have stopped"
+        checkpoints = Checkpoints(name, settings.schema_name)
+        if checkpoints.load(connection, []).refusal:
+            confirm_or_abort(f"Let this database take over the streams of consumer {name}?", yes=yes, as_json=as_json)
+            checkpoints.clear_refusal(connection)
+            message = (
+                f"this database takes over for consumer {name} once the workers on the other database have stopped"
+            )
+        else:
+            message = _adopt_outboxes(connection, name, settings, yes=yes, as_json=as_json)
     typer.echo(json.dumps({"consumer": name, "adopted": True}) if as_json else message)
+
+
+def _adopt_outboxes(connection: Connection, name: str, settings: ConsumerSettings, *, yes: bool, as_json: bool) -> str:
+    """Accept the owners in the command's own Redis, so that a stray worker's refusal cannot be ended by accident."""
+    with open_transport(settings) as router:
+        refused = find_refused(connection, router, name, settings.schema_name)
+    if not refused:
+        raise SettingsError(
+            f"this database is not refused for consumer {name!r} in schema {settings.schema_name!r}, and refuses no "
+            "outbox in this Redis; check the name, DATABASE_URL and REDIS_URL"
+        )
+    topics = ", ".join(topics_of(refused))
+    question = (
+        f"Let consumer {name} apply the events of the outbox that now publishes {topics}, and refuse the old one?"
+    )
+    confirm_or_abort(question, yes=yes, as_json=as_json)
+    for feed in refused:
+        Feeds(name, settings.schema_name).accept(connection, feed)
+    return f"consumer {name} accepts the outbox that now publishes {topics}"
 
 
 def forget(name: _Name, schema: Schema = None, yes: Yes = False, as_json: Json = False) -> None:

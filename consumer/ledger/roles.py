@@ -60,6 +60,7 @@ _OPERATING: Final[Privileges] = {
     "consumer_positions": "INSERT, UPDATE, DELETE",
     "consumer_gaps": "INSERT, UPDATE, DELETE",
     "consumer_pauses": "INSERT, DELETE",
+    "consumer_outboxes": "UPDATE",
     "consumer_schedules": "UPDATE",
 }
 

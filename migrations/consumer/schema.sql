@@ -56,13 +56,17 @@ CREATE TABLE consumer_retention (
 );
 
 -- The outboxes that each consumer has found. Ledger retention covers all but the retired ones.
+--
+-- Invariant: a worker sets identities only while it is NULL. Only an operator replaces it.
 CREATE TABLE consumer_outboxes (
-    consumer text    NOT NULL,
-    topic    text    NOT NULL,
-    outbox   text    NOT NULL,  -- empty for the unnamed outbox
-    lanes    integer NOT NULL,
-    retired  boolean NOT NULL DEFAULT false,
-    joined   boolean NOT NULL DEFAULT false,  -- whether it appeared after the consumer's first start
+    consumer   text    NOT NULL,
+    topic      text    NOT NULL,
+    outbox     text    NOT NULL,  -- empty for the unnamed outbox
+    lanes      integer NOT NULL,
+    retired    boolean NOT NULL DEFAULT false,
+    joined     boolean NOT NULL DEFAULT false,  -- whether it appeared after the consumer's first start
+    identities text[],            -- of the outboxes that may own its streams; NULL until a worker has found one
+    refused_at timestamptz,       -- when a worker last refused another owner
     CONSTRAINT consumer_outboxes_pkey PRIMARY KEY (consumer, topic, outbox)
 );
 

@@ -11,6 +11,7 @@ from consumer.processing.outcomes import APPLIED, DEAD, LOCKED, PARKED, RETRY, I
 from consumer.worker.batch_size import BatchSizer
 from consumer.worker.context import WorkerContext
 from consumer.worker.deliveries import BLOCKED, FETCHED, RUNNING, SUSPECT, Deliveries, leased
+from consumer.worker.feeds import FeedGuard
 from consumer.worker.fetching.reader import DeliveryReader
 from consumer.worker.fetching.reclaim import Reclaimer
 from consumer.worker.fetching.retries import RetryPoller
@@ -52,6 +53,7 @@ class Fetcher:
         lanes: LaneOwnership | None,
         *,
         poller: Poller,
+        feeds: FeedGuard,
         start_times: StartTimes,
         before_read: Scheduler,
         suspects: bool,
@@ -67,6 +69,7 @@ class Fetcher:
         self._limits = limits
         self._gaps = gaps
         self._lost_events = lost_events
+        self._feeds = feeds
         self._start_times = start_times
         self._before_read = before_read
         self._locked = LockedKeys(context, deliveries)
@@ -164,6 +167,7 @@ class Fetcher:
     def screen(self, found: list[Delivery], *, all_streams: bool = False) -> list[Delivery]:
         """Return the deliveries that may run, and release those of the streams that could not be checked."""
         unchecked = self._lost_events.check(found, all_streams=all_streams)
+        unchecked |= self._feeds.check(found)  # the check for lost events may have read their owners
         unchecked |= self._start_times.mark(found)
         if unchecked:
             self._deliveries.release(FETCHED, BLOCKED, only=lambda delivery: delivery.stream in unchecked)

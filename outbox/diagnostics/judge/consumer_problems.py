@@ -42,6 +42,8 @@ def consumer_problems(consumer: ConsumerStatus, thresholds: Thresholds = DEFAULT
             "consumer of the refused one. Otherwise stop the consumers of the copy, and give it "
             "its own REDIS_URL or OUTBOX_KEY_PREFIX.",
         ).about(name)
+    if consumer.refused_topics:
+        yield refused_outbox(name, consumer.refused_topics)
     if consumer.is_name_shared:
         yield warning(
             "name-shared",
@@ -163,6 +165,17 @@ def _lost_events(consumer: ConsumerStatus) -> Iterator[Finding]:
             f"List them with `consumer dead list {name} --reason {LOST}`. Repeat the changes in the producer if they "
             f"are needed, then discard them.{database_note(consumer)}",
         ).about(name)
+
+
+def refused_outbox(name: str, topics: list[str]) -> Finding:
+    """Report that a worker applies nothing, because another outbox than before publishes these topics."""
+    return error(
+        "outbox-refused",
+        f"consumer {name} refuses the outbox that publishes {', '.join(topics)}, because another one has fed its "
+        "database",
+        "Check the REDIS_URL and OUTBOX_KEY_PREFIX of its workers. If the producer's database was recreated, run "
+        f"`consumer adopt {name}` with the consumer's settings.",
+    ).about(name, topics)
 
 
 def operator_pause(consumer: ConsumerStatus) -> Finding:

@@ -37,6 +37,7 @@ def merge_consumers(outbox: OutboxFacts, ledger: LedgerFacts, reports: ReportFac
                 paused_topics=report.paused_topics,
                 reported_seconds=report.reported_seconds,
                 refused_seconds=report.refused_seconds,
+                refused_topics=merged[name].refused_topics or report.refused_topics,
                 absent_outboxes=report.absent_outboxes,
                 is_name_shared=report.is_name_shared,
                 handled_types=report.handled_types,
@@ -134,6 +135,7 @@ def _without_topics(report: ConsumerStatus, topics: Collection[str]) -> Consumer
         reused_versions=[each for each in report.reused_versions if each.topic not in topics],
         copies=[each for each in report.copies if each.topic not in topics],
         paused_topics={topic: limit for topic, limit in report.paused_topics.items() if topic not in topics},
+        refused_topics=[topic for topic in report.refused_topics if topic not in topics],
         absent_outboxes=absent and [each for each in absent if each.topic not in topics],
     )
 

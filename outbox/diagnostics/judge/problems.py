@@ -44,8 +44,8 @@ BY_HARM: Final = (
     # Data may be lost. "doctor" stands for the codes that only the doctor reports.
     *("events-lost", "redis-data-lost", "table-unrecorded", "copy-unsynced", "database-copy", "consumer-gap", "doctor"),
     # A consumer has stopped, which can fill its stream.
-    *("consumer-outdated", "consumer-absent", "consumer-stalled", "consumer-paused", "schedule-overdue"),
-    *("operator-pause", "stream-paused"),
+    *("outbox-refused", "consumer-outdated", "consumer-absent", "consumer-stalled", "consumer-paused"),
+    *("schedule-overdue", "operator-pause", "stream-paused"),
     # Failures.
     *("consumer-failing", "dead-letters", "version-reused", "events-parked", "schedule-blocked", "consumer-retrying"),
     # Delays.

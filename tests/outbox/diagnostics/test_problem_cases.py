@@ -298,6 +298,10 @@ CASES = {
         "of another producer": (copying_elsewhere(published={"clicks": True}), None),
         "of another producer, without events": (copying_elsewhere(described=frozenset(["clicks"])), None),
     },
+    "outbox-refused": {
+        "refused": (reporting(refused_topics=[TOPIC]), "error"),
+        "accepted": (reporting(), None),
+    },
     "database-copy": {
         "refused 60 s ago": (reporting(refused_seconds=60), "error"),
         "refused 61 s ago": (reporting(refused_seconds=61), None),
