@@ -557,7 +557,7 @@ LANGUAGE plpgsql STABLE STRICT AS $$
 BEGIN
     RETURN concat(ROW(p_value)) = concat(json_populate_record(ROW(p_value), json_build_object('f1', p_value)));
 EXCEPTION
-    WHEN data_exception OR syntax_error THEN  -- the latter is from hstore
+    WHEN data_exception OR syntax_error OR internal_error THEN  -- hstore raises the last before PostgreSQL 16
         RETURN false;
     WHEN OTHERS THEN  -- as from a domain's constraint, which says nothing about JSON and must not fail the write
         RETURN NULL;
