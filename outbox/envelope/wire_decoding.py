@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import re
 import uuid
 from collections.abc import Iterator, Mapping, Sequence
@@ -51,8 +52,10 @@ def decode(topic: str, fields: Mapping[bytes, bytes], delivery_count: int = 1, o
     if content_type is JSON or is_json(content_type):
         try:
             payload = decode_json(data)
-        except (ValueError, RecursionError):
+        except (json.JSONDecodeError, UnicodeDecodeError, RecursionError):
             raise UndecodableEntry("data", f"is not {content_type}") from None
+        except ValueError as error:  # a number that Python cannot represent; the message does not quote it
+            raise UndecodableEntry("data", f"cannot be read as {content_type}: {error}") from None
     when = _time(texts, "time") or _uuid7_time(event_id)
     run_at = None
     if is_queue(topic):

@@ -249,7 +249,8 @@ def test_json_number_that_an_event_cannot_carry_arrives_by_snapshot(services):
     services.create(rows=0, shape="(id int PRIMARY KEY, data json)", columns=["data"])
     services.start()
     services.catalog.execute("INSERT INTO products VALUES (1, '[1e400]')")
-    services.until(lambda: services.store.value("SELECT count(*) FROM dead_letters WHERE reason = 'undecodable'"))
+    undecodable = "SELECT min(error) FROM dead_letters WHERE reason = 'undecodable'"
+    assert "too large for a float" in services.until(lambda: services.store.value(undecodable))
     services.resync()
     assert not services.differing("id, data")
 
