@@ -66,9 +66,6 @@ def reconcile(
     days: Annotated[
         float, typer.Option(min=0.001, max=_MAX_DAYS, help="Compare events recorded within this many days.")
     ] = 7,
-    grace: Annotated[
-        float, typer.Option(min=0, max=_MAX_DAYS * 86_400, help="Seconds before an event counts as missing.")
-    ] = 300,
     repair: Annotated[
         bool,
         typer.Option(
@@ -88,6 +85,8 @@ def reconcile(
     """Compare an outbox (OUTBOX_DATABASE_URL, else DATABASE_URL) with this consumer's ledger (DATABASE_URL).
 
     Only the topics that the outbox publishes are compared, and the command fails if there is none.
+
+    An event that the ledger lacks is missing once the consumer has acknowledged it. Until then it is only late.
 
     With several outboxes, run it for each. Extra events are found only if --other-outbox lists all the others.
 
@@ -135,7 +134,7 @@ def reconcile(
                 ledger,
                 since=now - timedelta(days=days),
                 now=now,
-                grace=timedelta(seconds=grace),
+                transport=transport,
                 outbox_schema=relay_settings.schema_name,
                 ledger_schema=settings.schema_name,
                 others=others,
@@ -191,7 +190,7 @@ def _clock_offsets(store: Store, outbox: Connection, transport: Router, topics: 
 
 
 def _ask_redis(topics: Sequence[str], settings: ConsumerSettings) -> tuple[list[KnownOutbox], dict[str, set[str]]]:
-    """Return the topics' outboxes and stream owners. A comparison also works while Redis is unavailable."""
+    """Return the topics' outboxes and stream owners. A comparison can do without them."""
     try:
         with open_transport(settings) as router:
             return list(published_outboxes(router, topics)), stream_owners(router, topics, settings.lanes)
@@ -234,7 +233,7 @@ def _lines(report: Report, consumer: Consumer) -> Iterator[str]:
         yield f"{report.waiting:,} of them are waiting for a retry; see: consumer waiting {consumer.name}"
     for label, found in (
         ("missing: not in the ledger", report.missing),
-        ("late: not in the ledger yet", report.late),
+        ("late: not acknowledged yet", report.late),
         ("extra: not recorded in this outbox", report.extra),
     ):
         yield from _listed(label, found)

@@ -25,7 +25,14 @@ from typing import LiteralString
 import psycopg
 from psycopg import sql
 
-from consumer.ledger.statements import Connection, ConsumerQueries, execute, milliseconds, qualify
+from consumer.ledger.statements import (
+    Connection,
+    ConsumerQueries,
+    execute,
+    milliseconds,
+    qualify,
+    qualify_with_partition,
+)
 from outbox.postgres import isolation
 from outbox.postgres.partitioned_table import Partition
 from outbox.postgres.partitions import Partitions, covered_until
@@ -295,10 +302,11 @@ class LedgerPartitions:
             return False
         if partition.name in self._retained and self._retained[partition.name] >= before:
             return False
-        late = sql.SQL("""
+        statement = """
             SELECT count(*), min(processed_at), json_agg(p ORDER BY consumer, event_id)::text
-            FROM (SELECT * FROM {} WHERE processed_at >= %s LIMIT %s) p
-        """).format(sql.Identifier(partition.schema, partition.name))
+            FROM (SELECT * FROM {partition} WHERE processed_at >= %s LIMIT %s) p
+        """
+        late = qualify_with_partition(self.schema, statement, sql.Identifier(partition.schema, partition.name))
         waiting = "SELECT FROM {message_failures} WHERE event_id >= %s::uuid AND event_id < %s::uuid LIMIT 1"
         try:
             with isolation.transaction(connection):
@@ -348,21 +356,20 @@ class RowCleanup(ConsumerQueries):
         return self._run(connection, statement, (before, limit)).rowcount
 
     def _delete_processed(self, connection: Connection, before: datetime, limit: int) -> int:
-        statement = sql.SQL("""
-            DELETE FROM {table} WHERE {scope} AND ctid = ANY (ARRAY(
-                SELECT ctid FROM {table} p WHERE processed_at < %s AND outcome NOT IN ('waiting', 'cancelled')
+        statement = """
+            DELETE FROM {partition} WHERE {scope} AND ctid = ANY (ARRAY(
+                SELECT ctid FROM {partition} p WHERE processed_at < %s AND outcome NOT IN ('waiting', 'cancelled')
                 AND {scope}
-                AND NOT EXISTS (SELECT FROM {failures} f WHERE f.consumer = p.consumer AND f.event_id = p.event_id)
+                AND NOT EXISTS (
+                    SELECT FROM {message_failures} f WHERE f.consumer = p.consumer AND f.event_id = p.event_id)
                 AND NOT EXISTS (
                     SELECT FROM {dead_letters} d
                     WHERE d.consumer = p.consumer AND d.event_id = p.event_id AND p.outcome <> 'dead')
                 LIMIT %s FOR UPDATE SKIP LOCKED))
-        """)
-        failures = sql.Identifier(self.schema, "message_failures")
-        dead_letters = sql.Identifier(self.schema, "dead_letters")
+        """
         deleted = 0
         for table, scope in self._scopes(connection, before):
-            query = statement.format(table=table, scope=scope, failures=failures, dead_letters=dead_letters)
+            query = qualify_with_partition(self.schema, statement.replace("{scope}", scope.as_string(None)), table)
             deleted += execute(connection, query, (before, limit - deleted)).rowcount
         return deleted
 

@@ -3,6 +3,7 @@
 Invariants:
 
 * Table names are schema-qualified, so a handler's search_path cannot redirect a statement.
+* A statement fails if row-level security can hide rows from it (see `outbox.postgres.row_security`).
 * A payload is not in the text of the statement that stores it, which PostgreSQL logs if the statement fails.
 * Lock waits are bounded, because the holder may be frozen; a timeout raises ``LockNotAvailable``. This limit does not
   apply to handlers' statements or to COMMIT.
@@ -32,6 +33,7 @@ from psycopg import sql
 from psycopg.rows import tuple_row
 
 from consumer.ledger.bound_values import bound
+from outbox.postgres import row_security
 from outbox.postgres.isolation import READ_COMMITTED, ReadCommittedCursor
 
 Connection = psycopg.Connection[Any]
@@ -141,8 +143,17 @@ class ConsumerQueries:
 @lru_cache(maxsize=1024)
 def qualify(schema: str, statement: str) -> str:
     """Fill in ``{opaque_consumer}``, and each ``{table}`` with its schema. Cached, because it runs for every event."""
-    tables = {name: sql.Identifier(schema, name) for name in TABLES}
-    return sql.SQL(statement).format(opaque_consumer=_OPAQUE_CONSUMER, **tables).as_string(None)
+    return row_security.compose(statement, _names(schema), TABLES)
+
+
+def qualify_with_partition(schema: str, statement: str, partition: sql.Identifier) -> str:
+    """Like `qualify`, and fill in ``{partition}``, whose row-level security is independent of its parent's."""
+    return row_security.compose(statement, _names(schema) | {"partition": partition}, (*TABLES, "partition"))
+
+
+def _names(schema: str) -> dict[str, sql.Composable]:
+    tables: dict[str, sql.Composable] = {name: sql.Identifier(schema, name) for name in TABLES}
+    return tables | {"opaque_consumer": _OPAQUE_CONSUMER}
 
 
 def with_lock_timeout(statement: str, columns: str = "work.*", *, steps: str = "") -> str:

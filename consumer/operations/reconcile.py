@@ -25,14 +25,16 @@ from typing import Literal, NamedTuple
 from consumer.handlers import Consumer
 from consumer.ledger import Connection, Ledger
 from consumer.ledger.lost_events import LostEvents
+from consumer.ledger.operator.actions import OperatorActions
 from consumer.ledger.outboxes import KnownOutbox, KnownOutboxes
 from consumer.ledger.schedules import tick_id
+from consumer.operations.acknowledgements import Acknowledgements
 from consumer.operations.lost_versions import LostVersion, find_lost_versions
 from consumer.operations.publishers import read_publishers
 from consumer.operations.unrestorable import find_unrestorable
 from outbox.store import Recorded, Store
 from outbox.store.reconciliation import RepeatedEvent
-from outbox.transport import is_queue, topic_of
+from outbox.transport import Router, is_queue, topic_of
 
 Verdict = Literal[
     "recorded_again", "before_start", "stale", "late", "missing", "explained", "older", "unchecked", "extra"
@@ -90,8 +92,8 @@ class Report:
 
     Attributes:
         compared: Events of the consumer's topics and types recorded in the period.
-        missing: Not in the ledger after `grace`; these need republishing.
-        late: Not in the ledger, but still within `grace`, or jobs not yet due.
+        missing: Not in the ledger, and acknowledged or no longer deliverable; these need republishing.
+        late: Not in the ledger, but still to be delivered or acknowledged.
         extra: In the ledger but not recorded in any outbox.
         older: Only in the ledger, but old enough that the outbox may have dropped them.
         dead: Dead-lettered according to the ledger.
@@ -133,6 +135,7 @@ class Unapplied(NamedTuple):
     is_stale: bool
     was_processed_earlier: bool
     is_before_start: bool
+    is_acknowledged: bool  # and still absent from the ledger afterwards
 
 
 class Unmatched(NamedTuple):
@@ -151,7 +154,7 @@ def reconcile(
     *,
     since: datetime,
     now: datetime,
-    grace: timedelta = timedelta(minutes=5),
+    transport: Router | None = None,
     outbox_schema: str = "public",
     ledger_schema: str = "public",
     others: Sequence[Connection] = (),
@@ -164,9 +167,11 @@ def reconcile(
     Only the topics that this outbox publishes are compared. The report names the others.
 
     Args:
-        outbox, ledger: Each in a transaction, because rows are streamed.
+        outbox, ledger: Each in a READ COMMITTED transaction, because rows are streamed.
         since: Timezone-aware, and within the retention of both outbox and ledger.
         now: The current time by the outbox's clock.
+        transport: The outbox's Redis, which knows the latest acknowledgements. Without it, an event is `late` until
+            the relay has stored its acknowledgement in the outbox.
         others: The consumer's other outboxes, each in a transaction and in `outbox_schema`.
         published: The outboxes that Redis knows, which the consumer may not have stored yet.
         clock_offsets: By topic, the seconds by which the outbox's clock is ahead of the Redis clock, which defines
@@ -176,6 +181,7 @@ def reconcile(
 
     Raises:
         SettingsError: The outbox publishes none of the topics, so nothing can be compared.
+        TransportError: Only Redis can tell whether an event is acknowledged, and it failed.
     """
     report = Report()
     store = Store(outbox_schema)
@@ -200,8 +206,9 @@ def reconcile(
     unmatched = Found()
     unapplied = _unapplied(expected, queries.processed.since(ledger, ledger_since), report, unmatched)
     verdicts = defaultdict[Verdict, Found](Found)
-    for facts in _read_unapplied(store, outbox, queries, ledger, unapplied, ledger_since, starts):
-        verdicts[classify_unapplied(facts, now - grace)].add(facts.event.id, facts.event.position)
+    acknowledgements = Acknowledgements(consumer.name, store, outbox, transport)
+    for facts in _read_unapplied(store, outbox, queries, ledger, unapplied, ledger_since, starts, acknowledgements):
+        verdicts[classify_unapplied(facts, now)].add(facts.event.id, facts.event.position)
     repeated = store.reconciliation.repeated(outbox, topics, since)
     report.reused_ids = reused_ids(consumer, repeated, verdicts["recorded_again"])
     report.outbox = store.names.namespace(outbox).outbox
@@ -224,18 +231,18 @@ def reconcile(
     return report
 
 
-def classify_unapplied(facts: Unapplied, deadline: datetime) -> Verdict:
-    """Return why an event was not applied. It is missing only if it was due by `deadline`."""
+def classify_unapplied(facts: Unapplied, now: datetime) -> Verdict:
+    """Return why an event was not applied."""
     if facts.was_processed_earlier:
         return "recorded_again"
     if facts.is_before_start:
         return "before_start"
     if facts.is_stale:
         return "stale"
-    due = facts.event.created_at
     with suppress(ValueError, TypeError):  # only a delayed job has a valid run_at
-        due = max(due, datetime.fromisoformat(facts.event.run_at or ""))
-    return "late" if due > deadline else "missing"
+        if datetime.fromisoformat(facts.event.run_at or "") > now:  # it may be waiting outside Redis
+            return "late"
+    return "missing" if facts.is_acknowledged else "late"
 
 
 def classify_unmatched(consumer: Consumer, row: Unmatched, unchecked_outboxes: Collection[str]) -> Verdict:
@@ -357,7 +364,9 @@ def _read_unapplied(
     events: Iterator[tuple[Recorded, str | None]],
     ledger_since: datetime,
     starts: Mapping[str, float],
+    acknowledgements: Acknowledgements,
 ) -> Iterator[Unapplied]:
+    actions = OperatorActions(queries.consumer, queries.schema)
     while page := list(islice(events, _UNAPPLIED_BATCH)):
         absent = [event for event, outcome in page if outcome is None]
         processed_earlier = queries.processed.before(ledger, [event.id for event in absent], ledger_since)
@@ -365,8 +374,19 @@ def _read_unapplied(
         before_start = set[int]()
         for topic, seconds in starts.items():
             before_start |= store.reconciliation.sealed_before(outbox, positions, topic, seconds)
+        unexplained = set(positions) - before_start
+        acknowledged = acknowledgements.among(event for event in absent if event.position in unexplained)
+        # A running worker may have processed an event since the ledger was read.
+        ids = [event.id for event in absent if event.position in acknowledged]
+        processed_since = actions.outcomes(ledger, ids, lock=False)
         for event, outcome in page:
-            yield Unapplied(event, outcome == "stale", event.id in processed_earlier, event.position in before_start)
+            yield Unapplied(
+                event,
+                is_stale=outcome == "stale",
+                was_processed_earlier=event.id in processed_earlier,
+                is_before_start=event.position in before_start,
+                is_acknowledged=event.position in acknowledged and event.id not in processed_since,
+            )
 
 
 def _read_unmatched(

@@ -21,7 +21,7 @@ from consumer.worker.subscription import Subscription, retention_days_needed
 from outbox import clock
 from outbox.errors import DatabaseUnavailable, SettingsError, TransportError
 from outbox.loggers import Logger
-from outbox.postgres import poolers
+from outbox.postgres import poolers, row_security
 from outbox.text.formatting import one_line
 from outbox.transport.shared_reads import find_empty
 
@@ -188,8 +188,9 @@ class Maintenance:
         days = self._settings.dead_letter_retention_days
         try:
             before = self._ledger.retention.needed_since(raw, MARGIN_SECONDS)
-            partition = self._ledger.partitions.drop_expired(raw, before)
-            rows = self._ledger.cleanup.delete_expired(raw, before, _PURGE_ROWS)
+            with row_security.as_denial():  # a partition that only retention reads must not stop delivery
+                partition = self._ledger.partitions.drop_expired(raw, before)
+                rows = self._ledger.cleanup.delete_expired(raw, before, _PURGE_ROWS)
             if days is not None:
                 letters = self._ledger.cleanup.delete_dead_letters(raw, before, days, _PURGE_DEAD_LETTERS)
         except psycopg.errors.InsufficientPrivilege as error:

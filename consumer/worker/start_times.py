@@ -128,7 +128,7 @@ class StartTimes:
 
     def _may_be_old(self, delivery: Delivery) -> bool:
         start_ms = self.of(delivery.stream)
-        if start_ms is None or delivery.stream not in self._subscription.published:  # a replay is deliberate
+        if start_ms is None or delivery.stream not in self._subscription.published:  # a replay named this consumer
             return False
         try:
             origin = Origin.of(delivery.event(), delivery.receipt)

@@ -393,6 +393,8 @@ def run_app(application: typer.Typer) -> None:
     except Exception as error:
         import psycopg
 
+        from outbox.postgres.row_security import refusal_in
+
         sqlalchemy = sys.modules.get("sqlalchemy.exc")  # already imported if it raised the error
         databases = (psycopg.Error, sqlalchemy.SQLAlchemyError) if sqlalchemy else (psycopg.Error,)
         expected = isinstance(error, (OutboxError, *databases))
@@ -400,7 +402,8 @@ def run_app(application: typer.Typer) -> None:
             print_exception(error)
             raise SystemExit(1) from None
         cause = getattr(error, "orig", None) or error  # unwrap SQLAlchemy's driver error
-        print_error(one_line(cause).removesuffix(".") + remedy if (remedy := _remedy(cause)) else one_line(cause))
+        message = refusal_in(cause) or one_line(cause)
+        print_error(message.removesuffix(".") + remedy if (remedy := _remedy(cause)) else message)
         _discard_unwritable_output()
         codes: dict[type[Exception], int] = {NotStarted: os.EX_CONFIG, WrongCommandLine: 2}
         raise SystemExit(codes.get(type(error), 1)) from None

@@ -128,6 +128,8 @@ def replay(
 ) -> None:
     """Republish outbox events with their original IDs. Consumers skip those they have already processed.
 
+    A consumer with start="latest" receives the events from before its start only if --group names it.
+
     Prints the selection and prompts for confirmation. Waits while Redis is unavailable or full, or a stream has more
     than OUTBOX_MAX_STREAM_LENGTH unacknowledged entries. If interrupted, prints the command to resume.
 

@@ -27,6 +27,8 @@ from outbox.store import (
 from outbox.text.counts import format_count
 from outbox.text.formatting import format_duration
 
+#: Row-level security on any other table stops a relay or worker.
+_NOT_FOR_DELIVERY = frozenset({"outbox_default", "processed_messages_default", "outbox_recordings", "outbox_snapshots"})
 _EXEMPT_ROLE = (
     "Run ALTER TABLE … DISABLE ROW LEVEL SECURITY on each, or give this role BYPASSRLS "
     '(see "Roles and ACLs > Row-level security" in the manual).'
@@ -161,7 +163,7 @@ def tables(
     """Check the schema revision, the `wanted` table privileges and row-level security.
 
     Args:
-        others: Further tables that the process uses, but can deliver events without.
+        others: Further tables that the process uses, on which it can do without privileges.
     """
     with read_only_transaction(connection):
         missing = missing_privileges(connection, schema, wanted)
@@ -174,11 +176,13 @@ def tables(
         )
         return
     what = f"row-level security applies to this role on {', '.join(secured)}"
-    if any(table in wanted for table in secured):
-        yield error("database-rights", f"{what}: a hidden row can stop delivery or lose an event", _EXEMPT_ROLE)
+    if not _NOT_FOR_DELIVERY.issuperset(secured):
+        yield error("database-rights", f"{what}: a relay or worker with this role delivers nothing", _EXEMPT_ROLE)
         return
     if secured:
-        yield warning("database-rights", f"{what}: a hidden row can stop maintenance", _EXEMPT_ROLE)
+        yield warning(
+            "database-rights", f"{what}: this role cannot apply retention or serve snapshots there", _EXEMPT_ROLE
+        )
     try:
         with read_only_transaction(connection):
             revision = schemas.check_revision(connection, branch, schema)

@@ -4,6 +4,9 @@ A replay to all consumers appends to the regular streams, and consumers deduplic
 per-consumer replay stream for each topic (`outbox.transport.replay_stream`). A queue has only one consumer, so both
 modes add the jobs that are not already outstanding.
 
+On a regular stream, an event keeps its first publication time (see `outbox.transport.stream.times`), so a consumer with
+``start="latest"`` still skips what precedes its start. Only its own replay stream delivers such events.
+
 A replay reports progress in small steps and can be resumed after any of them. It is rate-limited, and waits while Redis
 is unavailable, low on memory or has too many unacknowledged entries. It restarts if Redis loses replayed entries,
 because the relay does not restore them.
@@ -15,7 +18,8 @@ import uuid
 from collections.abc import Callable, Iterable, Iterator
 from dataclasses import asdict, dataclass
 from datetime import datetime
-from itertools import islice
+from functools import partial
+from itertools import groupby, islice
 
 from outbox import clock
 from outbox.defaults import EVENTS_PER_SECOND as EVENTS_PER_SECOND
@@ -23,7 +27,7 @@ from outbox.envelope import is_queue
 from outbox.errors import RelayRefused, SettingsError, StreamUnusable, TransportError
 from outbox.loggers import Logger
 from outbox.relay.recovery.lease import refusal_reason
-from outbox.relay.recovery.replay_writer import ReplayWriter, count_id
+from outbox.relay.recovery.replay_writer import DatedRows, ReplayWriter, count_id
 from outbox.relay.streams import check_marker_owners
 from outbox.retry import Stop, retry_until_done
 from outbox.settings import RelaySettings
@@ -254,9 +258,19 @@ class _ReplayPublisher:
             stream = replay_stream(topic, dedicated) if dedicated else stream_of(topic, row[KEY], lanes)
             streams.setdefault(stream, []).append(row)
         for stream, chunk in streams.items():
-            if not self._with_retries(lambda: self._wait_for_capacity(stream) and self._append(stream, chunk)):  # noqa: B023  # called here
+            if not self._with_retries(partial(self._append, stream, self._dated(stream, chunk))):
                 return False
         return True
+
+    def _dated(self, stream: str, rows: list[Row]) -> list[DatedRows]:
+        """Group rows by their publication time. Start times apply only to regular streams."""
+        if self._consumer or is_queue(stream):
+            return [DatedRows(rows, clock.monotonic())]
+        ages = self._store.events.ages(self._connection, [row[POSITION] for row in rows])
+        now = clock.monotonic()
+        retained = [row for row in rows if row[POSITION] in ages]  # retention may have deleted some meanwhile
+        groups = groupby(retained, key=lambda row: ages[row[POSITION]])
+        return [DatedRows(list(group), now - age) for age, group in groups]
 
     def _with_retries(self, call: Callable[[], bool]) -> bool | None:
         return retry_until_done(
@@ -271,23 +285,36 @@ class _ReplayPublisher:
 
     # --- publishing ---
 
-    def _append(self, stream: str, rows: list[Row]) -> bool:
-        """Append one step, retrying on marker conflicts. Preserves the relay's marker and missing-entry count."""
+    def _append(self, stream: str, groups: list[DatedRows]) -> bool:
+        """Wait for capacity and append the groups, removing each from the list. Return False if stopped first."""
+        if not self._wait_for_capacity(stream):
+            return False
+        while groups:
+            appended = self._append_some(stream, groups)
+            length, read_at = self._lengths[stream]
+            self._lengths[stream] = length + sum(len(group.rows) for group in groups[:appended]), read_at
+            del groups[:appended]
+        return True
+
+    def _append_some(self, stream: str, groups: list[DatedRows]) -> int:
+        """Append at least the first group, retrying on marker conflicts, and return how many.
+
+        Preserves the relay's marker and missing-entry count.
+        """
         for _ in range(_MAX_ATTEMPTS):
             found, (counter_id, steps) = self._read_counter(stream)
             if self._is_replay_stream(stream):
                 marker = self._writer.next_marker(found)
                 counter_id = count_id(marker)
+                appended = int(self._writer.append(stream, found, marker, groups[0].rows))
             elif found:
-                marker = found
+                appended = self._writer.append_dated(stream, found, groups)
             else:  # no relay has published here, and counting steps requires a marker
                 self._writer.append(stream, None, Marker(0, 0, self._writer.name), [])
                 continue
-            if self._writer.append(stream, found, marker, rows):
-                self._seen[stream] = counter_id, steps + 1
-                length, read_at = self._lengths[stream]
-                self._lengths[stream] = length + len(rows), read_at
-                return True
+            if appended:
+                self._seen[stream] = counter_id, steps + appended
+                return appended
         raise TransportError(
             f"could not append to stream {stream} because of concurrent writes; run the replay again", "BUSY"
         )

@@ -15,6 +15,7 @@ from psycopg import sql
 
 from outbox.errors import SettingsError
 from outbox.postgres import access, isolation, role_scope
+from outbox.postgres.row_security import is_restricted
 from outbox.postgres.schema import COLUMNS, Branch, do_block
 from outbox.settings import check_role_prefix, check_schema
 
@@ -222,22 +223,10 @@ def missing_privileges(connection: psycopg.Connection[Any], schema: str, wanted:
 
 
 def row_security(connection: psycopg.Connection[Any], schema: str, tables: Sequence[str]) -> list[str]:
-    """Return the tables in which row-level security may hide or refuse a row for the current role.
-
-    That is ruled out only by a permissive policy for all commands whose conditions are ``true``, and no
-    restrictive one.
-    """
-    rows = connection.execute(
-        """
+    """Return the tables in which row-level security may hide or refuse a row for the current role."""
+    query = f"""
         SELECT c.relname FROM pg_catalog.pg_class c JOIN pg_catalog.pg_namespace n ON n.oid = c.relnamespace
-        WHERE n.nspname = %s AND c.relname = ANY (%s) AND row_security_active(c.oid) AND (
-            SELECT bool_and(polpermissive) AND bool_or(polcmd = '*' AND pg_get_expr(polqual, c.oid) = 'true'
-                AND pg_get_expr(coalesce(polwithcheck, polqual), c.oid) = 'true')
-            FROM pg_catalog.pg_policy, unnest(polroles) AS grantee  -- 0 is PUBLIC
-            WHERE polrelid = c.oid AND (grantee = 0 OR pg_has_role(grantee, 'USAGE'))
-        ) IS NOT TRUE
+        WHERE n.nspname = %s AND c.relname = ANY (%s) AND {is_restricted("c.oid")}
         ORDER BY c.relname
-        """,
-        (schema, list(tables)),
-    )
-    return [table for (table,) in rows]
+    """  # noqa: S608 - a constant
+    return [table for (table,) in connection.execute(query, (schema, list(tables)))]

@@ -11,6 +11,7 @@ import psycopg
 
 from outbox.errors import StreamUnusable, TransportError
 from outbox.loggers import Logger
+from outbox.postgres import row_security
 from outbox.relay.context import RelayContext
 from outbox.relay.pending_gaps import PendingGaps
 from outbox.relay.retention import purge_expired
@@ -125,7 +126,8 @@ class OutboxMaintenance:
         backlogs = {name: int(seq) for name, seq in settled.items() if seq < self._sealer.seq}
         expiry = Expiry(self._sealer.window, self._context.settings.retention_seconds, backlogs)
         try:
-            dropped = purge_expired(self._context.store, self._context.connect(), expiry, self._sealer.seq)
+            with row_security.as_denial():  # a partition that only retention reads must not stop delivery
+                dropped = purge_expired(self._context.store, self._context.connect(), expiry, self._sealer.seq)
         except psycopg.errors.InsufficientPrivilege as error:
             self.retention_timer.reset(_DENIED_RETRY_SECONDS)
             _log.warning(

@@ -31,6 +31,7 @@ class Recorded:
     created_at: datetime
     run_at: str | None
     topic: str
+    key: str | None
 
 
 @dataclass(frozen=True, slots=True)
@@ -130,7 +131,7 @@ class EventQueries:
         """Stream the events recorded since `since`, by ID and position. Needs a transaction; sorts the outbox."""
         query = self._sql("""
             SELECT event_id, position, type, created_at,
-                   CASE WHEN starts_with(topic, 'queue/') THEN headers ->> 'runat' END, topic FROM {outbox}
+                   CASE WHEN starts_with(topic, 'queue/') THEN headers ->> 'runat' END, topic, key FROM {outbox}
             WHERE created_at >= %s AND topic = ANY (%s) ORDER BY event_id, position
         """)
         for row in stream_rows(connection, "recorded", query, (since, list(topics))):
@@ -268,6 +269,18 @@ class EventQueries:
         query = self._sql("SELECT data FROM {outbox} WHERE position = %s")
         row = connection.execute(query, (position,), binary=True).fetchone()
         return row[0] if row else None
+
+    def ages(self, connection: Connection, positions: Sequence[int]) -> dict[int, float]:
+        """Return, by position, the seconds since each event was sealed, or since it was recorded if it has no batch.
+
+        Uses the primary key, and costs what `sealed_in` does.
+        """
+        query = self._sql(f"{_OUTBOX_ROW} WHERE position = ANY (%s::bigint[])")
+        rows = [OutboxRow(*row) for row in connection.execute(query, (list(positions),), binary=True, prepare=False)]
+        times = {row.position: row.recorded_at for row in rows}
+        times |= {position: batch.sealed_at for position, batch in self.sealed_in(connection, rows).items() if batch}
+        now = self.now(connection).timestamp()
+        return {position: now - time.timestamp() for position, time in times.items()}
 
     def sealed_in(self, connection: Connection, rows: Sequence[OutboxRow]) -> dict[int, SealedBatch | None]:
         """Return, by position, the batch of each sealed event, or None if retention has deleted it.

@@ -28,6 +28,7 @@ from psycopg import sql
 
 from outbox.errors import AlreadySealed
 from outbox.loggers import Logger
+from outbox.postgres import row_security
 
 _log = Logger("outbox.relay")  # the name is public: applications configure it
 
@@ -168,7 +169,7 @@ def locate(connection: psycopg.Connection[Any], schema: str) -> Location:
     return Location(*row)
 
 
-def fence(schema: str, location: Location) -> sql.Composed:
+def fence(schema: str, location: Location) -> sql.SQL:
     """Return an SQL condition that fails its statement if state read at `location` is no longer valid.
 
     That is the case on another server, after a restore in place, and after another relay's adoption. The condition
@@ -236,5 +237,6 @@ def adopt(connection: psycopg.Connection[Any], schema: str, timeline: int | None
     )
 
 
-def _compose(statement: LiteralString, schema: str, **literals: object) -> sql.Composed:
-    return sql.SQL(statement).format(**{table: sql.Identifier(schema, table) for table in _TABLES}, **literals)
+def _compose(statement: LiteralString, schema: str, **literals: object) -> sql.SQL:
+    tables = {table: sql.Identifier(schema, table) for table in _TABLES}
+    return sql.SQL(row_security.compose(statement, {**tables, **literals}, _TABLES))

@@ -73,6 +73,25 @@ class ReconciliationQueries(Queries):
         """)
         return [VersionedEvent(*row) for row in connection.execute(query, (list(positions),), prepare=False)]
 
+    def sealed_through(self, connection: Connection, positions: Sequence[int], seq: int) -> set[int]:
+        """Return those of the positions whose events are in batch `seq` or an earlier one, or in a deleted batch.
+
+        Uses the primary keys.
+        """
+        query = self._sql("""
+            WITH boundary AS MATERIALIZED (
+                (SELECT 1 AS choice, prev, snap, after FROM {outbox_batch} WHERE seq > %(seq)s ORDER BY seq LIMIT 1)
+                UNION ALL
+                (SELECT 2, prev, snap, last FROM {outbox_batch} ORDER BY seq DESC LIMIT 1)
+                ORDER BY choice LIMIT 1
+            )
+            SELECT position FROM {outbox}, boundary
+            WHERE position = ANY (%(positions)s::bigint[])
+              AND (pg_visible_in_snapshot(xid, prev) OR pg_visible_in_snapshot(xid, snap) AND position <= after)
+        """)
+        parameters = {"positions": list(positions), "seq": seq}
+        return {position for (position,) in connection.execute(query, parameters, prepare=False)}
+
     def sealed_before(
         self, connection: Connection, positions: Sequence[int], topic: str, unix_seconds: float
     ) -> set[int]:

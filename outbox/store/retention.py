@@ -254,16 +254,17 @@ class RetentionQueries:
             return False
         # An empty partition was either thinned or is receiving uncommitted rows. The next row's age tells which.
         # Tables are locked in the order of the text. The outbox comes first, as in a drop, or the two would deadlock.
-        query = sql.SQL("""
+        statement = """
             WITH next_row AS (SELECT created_at FROM {outbox} WHERE position >= %(high)s ORDER BY position LIMIT 1)
             SELECT NOT EXISTS (
-                SELECT FROM {child} WHERE xid >= pg_snapshot_xmin(%(snap)s::pg_snapshot)
+                SELECT FROM {partition} WHERE xid >= pg_snapshot_xmin(%(snap)s::pg_snapshot)
                 AND NOT pg_visible_in_snapshot(xid, %(snap)s::pg_snapshot)
             ) AND coalesce(
-                (SELECT created_at FROM {child} ORDER BY position DESC LIMIT 1), (SELECT created_at FROM next_row)
+                (SELECT created_at FROM {partition} ORDER BY position DESC LIMIT 1), (SELECT created_at FROM next_row)
             ) < clock_timestamp() - make_interval(secs => %(keep)s)
             WHERE {fence}
-        """).format(child=sql.Identifier(partition.schema, partition.name), **self._sql.names)
+        """
+        query = self._sql.on_partition(statement, sql.Identifier(partition.schema, partition.name))
         row = connection.execute(query, expiry.parameters() | {"high": partition.high}).fetchone()
         return bool(row and row[0])
 
@@ -272,10 +273,12 @@ class RetentionQueries:
 
         Rows of any topic count, because that takes one probe of the xid index per backlog instead of a scan.
         """
-        statement = "SELECT stream FROM backlog b, LATERAL (SELECT FROM {child} o WHERE {in_range} LIMIT 1) o"
-        child = sql.Identifier(partition.schema, partition.name)
-        query = sql.SQL(_BACKLOGS + statement).format(child=child, in_range=sql.SQL(_IN_RANGE), **self._sql.names)
+        statement = "SELECT stream FROM backlog b, LATERAL (SELECT FROM {partition} o WHERE {in_range} LIMIT 1) o"
+        query = self._with_backlogs(statement, sql.Identifier(partition.schema, partition.name))
         return frozenset(stream for (stream,) in connection.execute(query, expiry.parameters()))
+
+    def _with_backlogs(self, statement: str, partition: sql.Identifier) -> sql.SQL:
+        return self._sql.on_partition(_BACKLOGS + statement.replace("{in_range}", _IN_RANGE), partition)
 
     def _delete_rows(
         self, connection: Connection, table: sql.Identifier, expiry: Expiry, positions: range, limit: int
@@ -286,8 +289,8 @@ class RetentionQueries:
         """
         statement = """
             , deleted AS (
-                DELETE FROM {table} WHERE {fence} AND position = ANY (ARRAY(
-                    SELECT position FROM {table} o
+                DELETE FROM {partition} WHERE {fence} AND position = ANY (ARRAY(
+                    SELECT position FROM {partition} o
                     WHERE position >= %(low)s AND position < %(high)s
                       AND pg_visible_in_snapshot(xid, %(snap)s::pg_snapshot) AND (NOT %(open)s OR position <= %(after)s)
                       AND created_at < clock_timestamp() - make_interval(secs => %(keep)s)
@@ -298,7 +301,7 @@ class RetentionQueries:
             )
             SELECT count(*), coalesce(max(position), 0) FROM deleted
         """
-        query = sql.SQL(_BACKLOGS + statement).format(table=table, in_range=sql.SQL(_IN_RANGE), **self._sql.names)
+        query = self._with_backlogs(statement, table)
         bounds = {"low": positions.start, "high": positions.stop, "limit": limit}
         [(deleted, last)] = connection.execute(query, expiry.parameters() | bounds).fetchall()
         if deleted == limit:

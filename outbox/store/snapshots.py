@@ -16,7 +16,7 @@ from typing import Any, Final, LiteralString
 import psycopg
 from psycopg import sql
 
-from outbox.postgres import isolation
+from outbox.postgres import isolation, row_security
 from outbox.store.recorded_tables import RecordedTable, recorded_tables, table_of_topic
 from outbox.store.statements import Connection
 from outbox.transport.redis.outboxes import Recording
@@ -26,9 +26,10 @@ from outbox.transport.redis.snapshots import SnapshotPage
 _PAGE_BYTES: Final = 1 << 19
 #: Bounds the space of a topic's snapshots. A copy that loses its snapshot starts again with a newer one.
 _KEPT_SNAPSHOTS: Final = 3
+_TABLES: Final = ("outbox", "outbox_recordings", "outbox_snapshots")
 
 _DESCRIBE: Final = """
-    SELECT EXISTS (SELECT FROM {schema}.outbox_snapshots), topic, type, key, fields, repaired, listed, changed,
+    SELECT EXISTS (SELECT FROM {outbox_snapshots}), topic, type, key, fields, repaired, listed, changed,
         stale IS NOT NULL
     FROM (SELECT) one_row LEFT JOIN (
         SELECT definition ->> 'topic' AS topic, definition ->> 'type' AS type, named.*
@@ -38,14 +39,14 @@ _DESCRIBE: Final = """
             FROM {schema}._outbox_columns(relation, definition)) named
         WHERE relation IS NOT NULL
     ) recordings ON true
-    LEFT JOIN {schema}.outbox_recordings USING (topic)
+    LEFT JOIN {outbox_recordings} USING (topic)
 """
 
 #: See `SnapshotPage.data`.
 _TAKE: Final = """
     WITH events AS (
         SELECT key, max(version) AS version, max(version) FILTER (WHERE type = {deleted}) AS deletion
-        FROM {schema}.outbox WHERE topic = {topic} AND type IN ({saved}, {deleted}) AND key IS NOT NULL GROUP BY key
+        FROM {outbox} WHERE topic = {topic} AND type IN ({saved}, {deleted}) AND key IS NOT NULL GROUP BY key
     ), entries AS (
         SELECT convert_to(key, 'UTF8') || zero || coalesce(convert_to(version::text, 'UTF8'), '') || zero
             || coalesce(convert_to(payload, 'UTF8'), '') || zero AS entry
@@ -55,15 +56,15 @@ _TAKE: Final = """
         SELECT entry, row_number() OVER earlier - 1 AS position, sum(length(entry)) OVER earlier / {page_bytes} AS page
         FROM entries WINDOW earlier AS (ROWS UNBOUNDED PRECEDING)
     )
-    INSERT INTO {schema}.outbox_snapshots (topic, floor, position, entries, data)
+    INSERT INTO {outbox_snapshots} (topic, floor, position, entries, data)
     SELECT {topic}, {floor}, min(position), count(*), string_agg(entry, '') FROM numbered GROUP BY page
 """
 _TAKE_EMPTY: Final = """
-    INSERT INTO {schema}.outbox_snapshots (topic, floor, position, entries, data) VALUES ({topic}, {floor}, 0, 0, '')
+    INSERT INTO {outbox_snapshots} (topic, floor, position, entries, data) VALUES ({topic}, {floor}, 0, 0, '')
 """
 _DELETE_OLDEST: Final = """
-    DELETE FROM {schema}.outbox_snapshots WHERE topic = {topic} AND floor IN (
-        SELECT floor FROM {schema}.outbox_snapshots WHERE topic = {topic} AND position = 0
+    DELETE FROM {outbox_snapshots} WHERE topic = {topic} AND floor IN (
+        SELECT floor FROM {outbox_snapshots} WHERE topic = {topic} AND position = 0
         ORDER BY floor DESC OFFSET {kept})
 """
 
@@ -85,22 +86,22 @@ _IS_BLOCKING: Final = """
 
 _READ: Final = """
     WITH chosen AS (
-        SELECT min(floor) AS floor FROM {schema}.outbox_snapshots WHERE topic = {topic} AND floor >= {floor}
+        SELECT min(floor) AS floor FROM {outbox_snapshots} WHERE topic = {topic} AND floor >= {floor}
     )
-    UPDATE {schema}.outbox_snapshots SET read_at = clock_timestamp()
+    UPDATE {outbox_snapshots} SET read_at = clock_timestamp()
     WHERE topic = {topic} AND floor = (TABLE chosen) AND position = (
-        SELECT position FROM {schema}.outbox_snapshots
+        SELECT position FROM {outbox_snapshots}
         WHERE topic = {topic} AND floor = (TABLE chosen)
             AND position <= CASE WHEN (TABLE chosen) = {floor} THEN {position} ELSE 0 END
         ORDER BY position DESC LIMIT 1)
     RETURNING floor, position, (
-        SELECT last.position + last.entries FROM {schema}.outbox_snapshots last
+        SELECT last.position + last.entries FROM {outbox_snapshots} last
         WHERE last.topic = {topic} AND last.floor = (TABLE chosen) ORDER BY last.position DESC LIMIT 1), data
 """
 
 _DELETE_UNREAD: Final = """
-    DELETE FROM {schema}.outbox_snapshots WHERE (topic, floor) IN (
-        SELECT topic, floor FROM {schema}.outbox_snapshots
+    DELETE FROM {outbox_snapshots} WHERE (topic, floor) IN (
+        SELECT topic, floor FROM {outbox_snapshots}
         GROUP BY topic, floor HAVING max(read_at) < clock_timestamp() - make_interval(secs => {seconds}))
 """
 
@@ -211,5 +212,7 @@ class Snapshots:
         self._execute(connection, _DELETE_UNREAD, seconds=seconds)
 
     def _execute(self, connection: Connection, statement: LiteralString, **values: Any) -> psycopg.Cursor[Any]:
-        query = sql.SQL(statement).format(schema=sql.Identifier(self._schema), **values)
+        tables = {name: sql.Identifier(self._schema, name) for name in _TABLES}
+        names = {"schema": sql.Identifier(self._schema), **tables, **values}
+        query = row_security.compose(statement, names, _TABLES)
         return connection.execute(query, binary=True)

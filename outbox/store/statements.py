@@ -1,7 +1,7 @@
 """Statement composition for one schema.
 
 All names are schema-qualified. The statements work in autocommit mode, through a transaction pooler, and with an empty
-search_path.
+search_path. A statement fails if row-level security can hide rows from it (see `outbox.postgres.row_security`).
 """
 
 from __future__ import annotations
@@ -15,6 +15,7 @@ from psycopg.abc import Params
 from psycopg.pq import TransactionStatus
 
 from outbox.envelope import ROW
+from outbox.postgres import row_security
 from outbox.postgres.schema import COLUMNS
 from outbox.store import moves
 
@@ -99,9 +100,14 @@ class Statements:
         """Fill in names and fragments. Cached as text, because psycopg renders a `Composed` on every execution."""
         composed = self._composed.get(statement)
         if composed is None:
-            composed = sql.SQL(sql.SQL(statement).format(**self.names).as_string(None))
+            composed = sql.SQL(row_security.compose(statement, self.names, TABLES))
             self._composed[statement] = composed
         return composed
+
+    def on_partition(self, statement: str, partition: sql.Identifier) -> sql.SQL:
+        """Compose a statement that names ``{partition}``, whose row-level security is independent of its parent's."""
+        names = self.names | {"partition": partition}
+        return sql.SQL(row_security.compose(statement, names, (*TABLES, "partition")))
 
 
 class Queries:

@@ -342,11 +342,11 @@ def test_every_command_through_a_pooler(harness: RelayHarness) -> None:
     assert harness.length() == 60
     # A replayed entry that is still undelivered would restore the rows that are deleted below.
     eventually(lambda: [(g["lag"], g["pending"]) for g in harness.redis.xinfo_groups(harness.key())] == [(0, 0)])
-    code, output = command(harness, "consumer", "reconcile", target, "--grace", "0", "--json")
+    code, output = command(harness, "consumer", "reconcile", target, "--json")
     assert (code, json.loads(output)["compared"], json.loads(output)["missing"]) == (0, 30, [])
     harness.db.execute("DELETE FROM public.processed_messages WHERE event_id = %s", (ids[3],))
     harness.db.execute("DELETE FROM public.effects WHERE event_id = %s", (ids[3],))
-    code, output = command(harness, "consumer", "reconcile", target, "--grace", "0", "--repair")
+    code, output = command(harness, "consumer", "reconcile", target, "--repair")
     assert (code, ids[3] in output) == (3, True)
     eventually(lambda: harness.effects() == Counter(dict.fromkeys(ids, 1)))
     for process in (consumer, relay):

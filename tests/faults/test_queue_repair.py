@@ -59,7 +59,7 @@ def test_reconcile_repairs_jobs_completed_in_redis_but_missing_from_the_ledger(p
     worker = pipeline.worker(recording_consumer(seen))
     pipeline.run(worker, lambda: (pipeline.status(lost), pipeline.status(kept)) == ("completed", "completed"))
     pipeline.db.execute("DELETE FROM processed_messages WHERE event_id = %s", (lost.id,))
-    process = pipeline.queue.run("consumer", "reconcile", "clerk:clerk", "--grace", "0", "--repair", "--json")
+    process = pipeline.queue.run("consumer", "reconcile", "clerk:clerk", "--repair", "--json")
     assert process.wait(60) == 3
     report = json.loads(pipeline.queue.output()[: pipeline.queue.output().rindex("}") + 1])
     assert (report["missing"], report["late"], report["compared"]) == ([str(lost.id)], [str(later.id)], 3)

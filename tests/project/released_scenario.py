@@ -139,7 +139,7 @@ class Scenario:
         self._command("consumer migrate")
         self._command("consumer status")
         self._command("consumer doctor", f"{__name__}:wallet")
-        self._command("consumer reconcile", f"{__name__}:wallet", "--grace", "0")
+        self._command("consumer reconcile", f"{__name__}:wallet")
         self._command("consumer waiting", "wallet")
         self._command("consumer dead list", "wallet")
         self._command("consumer dead show", "wallet", events[-1], "--payload")

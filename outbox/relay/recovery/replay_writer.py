@@ -7,12 +7,23 @@ part changes when the count restarts, and the second keeps concurrent writers fr
 from __future__ import annotations
 
 import secrets
+from collections.abc import Sequence
+from dataclasses import replace
+from typing import NamedTuple
 
+from outbox import clock
 from outbox.envelope import wire
 from outbox.settings import RelaySettings
 from outbox.store import Row
 from outbox.transport import Marker, Part, Transport, topic_of
 from outbox.transport.types import or_raise
+
+
+class DatedRows(NamedTuple):
+    """Consecutive rows that were first due for publication at one time, by `outbox.clock.monotonic`."""
+
+    rows: list[Row]
+    published_at: float
 
 
 class ReplayWriter:
@@ -31,11 +42,29 @@ class ReplayWriter:
 
     def append(self, stream: str, expected: Marker | None, marker: Marker, rows: list[Row]) -> bool:
         """Append rows and set the marker. Return False if the stream has an unexpected marker."""
+        (reply,) = self._transport.publish([self._part(stream, expected, marker, rows)])
+        return or_raise(reply) == marker
+
+    def append_dated(self, stream: str, marker: Marker, groups: Sequence[DatedRows]) -> int:
+        """Append each group as one step, with its publication time and without changing the marker.
+
+        Returns:
+            The number of groups that were appended before the marker changed.
+        """
+        now = clock.monotonic()
+        parts = []
+        for rows, published_at in groups:
+            delay_ms = max(0, int((now - published_at) * 1000))
+            parts.append(replace(self._part(stream, marker, marker, rows), delay_ms=delay_ms))
+        for appended, reply in enumerate(self._transport.publish(parts)):
+            if or_raise(reply) != marker:
+                return appended
+        return len(parts)
+
+    def _part(self, stream: str, expected: Marker | None, marker: Marker, rows: list[Row]) -> Part:
         runs = wire(rows, marker.label if marker.seq else None)
         lanes = self._settings.lanes.get(topic_of(stream), 1)
-        part = Part(stream, expected, marker, runs, lanes, self._settings.retention_seconds, append=marker == expected)
-        (reply,) = self._transport.publish([part])
-        return or_raise(reply) == marker
+        return Part(stream, expected, marker, runs, lanes, self._settings.retention_seconds, append=marker == expected)
 
 
 def count_id(marker: Marker) -> str:

@@ -17,10 +17,12 @@ local now = time[1] * 1000 + math.floor(time[2] / 1000)
 
 local function age(id) return math.max(0, now - tonumber(string.match(id, '^%d+'))) end
 
-local function age_since_sealed(id)  -- see times.py
+local function age_since_sealed(id)  -- see times.py. A replayed entry was not overdue, however old its event is.
   local range = call('XRANGE', LATE, id, '+', 'COUNT', 1)[1]
   local late = range and to_table(range[2])
-  if late and not earlier(id, late['first']) then return age(late['first']) + late['delay'] end
+  if late and late['mode'] ~= 'append' and not earlier(id, late['first']) then
+    return age(late['first']) + late['delay']
+  end
   return age(id)
 end
 

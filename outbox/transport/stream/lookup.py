@@ -1,4 +1,4 @@
-"""Read-only searches of a stream, for event tracing and recovery."""
+"""Read-only searches of a stream, for event tracing, reconciliation and recovery."""
 
 from __future__ import annotations
 
@@ -7,6 +7,7 @@ from collections.abc import Iterator
 from contextlib import suppress
 from datetime import datetime
 from itertools import chain
+from typing import Any
 
 from outbox import clock
 from outbox.transport.redis.scripts import Script, ScriptRunner
@@ -71,10 +72,52 @@ def find_entry(
     return None, True
 
 
+def unacknowledged(servers: Servers, key: str, stream: str, group: str) -> tuple[int | None, set[uuid.UUID]]:
+    """Return the batch of a group's next entry, if any, and the events up to its end that are not acknowledged.
+
+    A missing group is at the start of the stream. The pending entries are read last, so that an entry which is
+    delivered meanwhile is found in one place or the other.
+    """
+    positions = {decode_name(each[b"name"]): each[b"last-delivered-id"].decode() for each in _groups(servers, key)}
+    batch = None
+    ids = set[uuid.UUID | None]()
+    for entry in _entries_after(servers, key, stream, positions.get(group, "0-0")):
+        ids.add(id_of(entry))
+        batch = batch_number(label_of(entry))
+        if batch is not None:
+            break
+    if group in positions:
+        ids.update(map(id_of, _pending_entries(servers, key, stream, group)))
+    return batch, {event_id for event_id in ids if event_id}
+
+
+def _entries_after(servers: Servers, key: str, stream: str, receipt: str) -> Iterator[Delivery]:
+    while True:
+        reply = run_command(servers, key, (b"XRANGE", key, f"({receipt}", "+", b"COUNT", _PAGE))
+        page = parse_deliveries(stream, reply)
+        if not page:
+            return
+        yield from page
+        receipt = page[-1].receipt
+
+
+def _pending_entries(servers: Servers, key: str, stream: str, group: str) -> Iterator[Delivery]:
+    start = "-"
+    while page := run_command(servers, key, (b"XPENDING", key, group, start, "+", _PAGE)):
+        receipts = [receipt.decode() for receipt, *_ in page]
+        for reply in servers.run([(key, (b"XRANGE", key, receipt, receipt)) for receipt in receipts]):
+            yield from parse_deliveries(stream, or_raise(reply))
+        start = f"({receipts[-1]}"
+
+
+def _groups(servers: Servers, key: str) -> list[dict[bytes, Any]]:
+    reply = run_command(servers, key, (b"XINFO", b"GROUPS", key))
+    return [group if isinstance(group, dict) else dict(zip(group[::2], group[1::2], strict=True)) for group in reply]
+
+
 def delivery_states(servers: Servers, key: str, receipt: str) -> list[DeliveryState]:
     """Return every group's delivery state for an entry."""
-    reply = run_command(servers, key, (b"XINFO", b"GROUPS", key))
-    groups = [group if isinstance(group, dict) else dict(zip(group[::2], group[1::2], strict=True)) for group in reply]
+    groups = _groups(servers, key)
     if not groups:
         return []
     replies = servers.run([(key, (b"XPENDING", key, group[b"name"], receipt, receipt, 1)) for group in groups])

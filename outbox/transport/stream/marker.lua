@@ -21,6 +21,7 @@
 -- LATE     stream   an entry for each range of entries that was published late (see times.py), with the last one's ID:
 --            first     ID of the range's first entry
 --            delay     milliseconds between the sealing of their batch and their publication
+--            mode      see publish.lua; 'append' for a replay
 --
 -- Data loss leaves the marker missing, older (restore, failover), or attached to a missing or recreated stream (see
 -- `was_recreated`). The last case counts as no marker, as does a malformed one.

@@ -51,7 +51,7 @@ end
 local topic_fields = first and {'lanes', ARGV[3], 'keep', ARGV[5]} or {}
 local total = string.format('%d', added + entries)
 call('HSET', KEYS[2], 'batch', new_marker, 'last', last, 'added', total, unpack(topic_fields))
-if first and ARGV[8] ~= '0' then redis.pcall('XADD', LATE, last, 'first', first, 'delay', ARGV[8]) end
+if first and ARGV[8] ~= '0' then redis.pcall('XADD', LATE, last, 'first', first, 'delay', ARGV[8], 'mode', ARGV[6]) end
 if ARGV[7] ~= '' and not owned then call('HSET', KEYS[2], 'outbox', ARGV[7]) end
 if ARGV[6] == 'restart' then
   call('HSET', KEYS[2], 'absent', string.format('%d', added - length))

@@ -1,7 +1,8 @@
 """The publication times of stream entries, in Unix milliseconds by the clock of the stream's server.
 
-An entry's ID states when it was added. That is misleading if the relay added it late or again, after a pause or a loss
-of data. publish.lua therefore records the delay of such entries, which count as published when their batch was sealed.
+An entry's ID states when it was added. That is misleading if it was added late or again, after a pause, after a loss of
+data or by a replay. publish.lua therefore records the delay of such entries, which count as published when their batch
+was sealed.
 
 Invariant: only durations pass between servers, and every error makes a time later, never earlier.
 """

@@ -294,6 +294,14 @@ class StreamTransport(RelayedTransport):
         """
         return lookup.delivery_states(self._servers, self._key(stream), receipt)
 
+    def unacknowledged(self, group: str, stream: str) -> tuple[int | None, set[uuid.UUID]]:
+        """Return the batch of a group's next entry, if any, and the events up to its end that are not acknowledged.
+
+        Raises:
+            StreamUnusable: The stream cannot be used.
+        """
+        return lookup.unacknowledged(self._servers, self._key(stream), stream, group)
+
     # --- diagnostics; these raise TransportUnavailable if the server is unavailable ---
 
     @property

@@ -20,7 +20,7 @@ billing.on("placed")(lambda event: None)
 
 def test_another_services_topic_needs_its_database(project, empty_database_url, redis_url, prefix):
     project.module("handlers", HANDLERS)
-    command = "consumer", "reconcile", "shop.handlers:billing", "--grace=0"
+    command = "consumer", "reconcile", "shop.handlers:billing"
     assert "nothing was compared" in project.manage(*command, check=False).stderr
     schemas.upgrade(empty_database_url, "outbox")
     with psycopg.connect(empty_database_url) as connection:
@@ -34,4 +34,4 @@ def test_another_services_topic_needs_its_database(project, empty_database_url, 
     assert (refused.returncode, "OUTBOX_DATABASE_URL" in refused.stderr) == (1, True)
     project.environment["OUTBOX_DATABASE_URL"] = empty_database_url
     compared = project.manage(*command, check=False)
-    assert (compared.returncode, "1 missing" in compared.stdout) == (3, True)
+    assert (compared.returncode, "1 late" in compared.stdout) == (0, True)

@@ -10,19 +10,23 @@ import sys
 import uuid
 from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
+from contextlib import closing
 from datetime import timedelta
 from pathlib import Path
 
 import pytest
 
+from consumer import Consumer
+from consumer.operations.acknowledgements import Acknowledgements
 from consumer.operations.reconcile import Report, reconcile
 from outbox.embedded import ValkeyServer
+from outbox.errors import TransportUnavailable
 from outbox.store import Store
-from outbox.transport import replay_stream
+from outbox.transport import Router, replay_stream, stream_of
 from tests.outbox.relay.groups import eager_relay
 from tests.support import forkserver
 from tests.support.paths import ROOT
-from tests.support.relay_harness import TOPIC, RelayHarness, drain, ledger
+from tests.support.relay_harness import TOPIC, RelayHarness, clerk, drain, ledger
 from tests.support.waiting import eventually
 
 
@@ -32,10 +36,19 @@ def harness(database_url: str, redis_url: str, prefix: str) -> Iterator[RelayHar
         yield created
 
 
-def compare(harness: RelayHarness, grace: float = 0) -> Report:
-    with harness.connect() as outbox, harness.connect() as other:
+def compare(harness: RelayHarness, consumer: Consumer = ledger) -> Report:
+    transport = Router.from_url(harness.redis_url, prefix=harness.prefix)
+    with harness.connect() as outbox, harness.connect() as other, closing(transport):
         now = Store().events.now(outbox)
-        return reconcile(ledger, outbox, other, since=now - timedelta(days=1), now=now, grace=timedelta(seconds=grace))
+        return reconcile(consumer, outbox, other, since=now - timedelta(days=1), now=now, transport=transport)
+
+
+def store_acknowledgement(harness: RelayHarness) -> None:
+    """Record in the outbox that the consumer has acknowledged every batch."""
+    harness.db.execute(
+        "INSERT INTO public.outbox_group (stream, name, acked) SELECT %s, 'ledger', max(seq) FROM public.outbox_batch",
+        (TOPIC,),
+    )
 
 
 def summarize(report: Report) -> tuple[int, int, list[str], list[str], list[str]]:
@@ -86,8 +99,89 @@ def test_missing_late_extra_and_dead_events_are_reported(harness: RelayHarness) 
     harness.db.execute(
         "INSERT INTO public.processed_messages (consumer, event_id) VALUES ('ledger', %s)", (unrecorded,)
     )
-    assert summarize(compare(harness)) == (100, 1, lost, [], [str(unrecorded)])
-    assert summarize(compare(harness, grace=3600)) == (100, 1, [], lost, [str(unrecorded)])
+    unpublished = harness.write(2)
+    assert summarize(compare(harness)) == (102, 1, lost, sorted(unpublished), [str(unrecorded)])
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("lanes", [1, 2])
+def test_each_event_is_missing_once_it_is_acknowledged_whatever_its_age(harness: RelayHarness, lanes: int) -> None:
+    """One batch has pending, acknowledged and undelivered entries, and later batches follow it."""
+    relay = harness.relay(lanes={TOPIC: lanes})
+    ids = harness.write(150)
+    drain(relay)
+    ids += harness.write(3)
+    drain(relay)
+    harness.db.execute("UPDATE public.outbox SET created_at = created_at - interval '1 hour'")
+    assert summarize(compare(harness)) == (153, 0, [], sorted(ids), []), "the consumer has yet to start"
+    key = harness.key(stream_of(TOPIC, "A", lanes))
+    harness.redis.xgroup_create(key, "ledger", "0")
+    [(_, entries)] = harness.redis.xreadgroup("ledger", "worker", {key: ">"}, count=120)
+    harness.redis.xack(key, "ledger", entries[1][0], entries[110][0])
+    lost = {ids[1], ids[110]}
+    assert summarize(compare(harness)) == (153, 0, sorted(lost), sorted(set(ids) - lost), [])
+
+
+@pytest.mark.long
+def test_stored_acknowledgements_decide_after_redis_has_lost_its_data(harness: RelayHarness) -> None:
+    relay = harness.relay()
+    acknowledged = harness.write(2)
+    drain(relay)
+    store_acknowledgement(harness)
+    republished = harness.write(2)
+    drain(relay)
+    harness.redis.delete(harness.key())
+    assert summarize(compare(harness)) == (4, 0, sorted(acknowledged), sorted(republished), [])
+
+
+@pytest.mark.long
+def test_events_that_were_trimmed_before_the_consumer_began_are_missing(harness: RelayHarness) -> None:
+    relay = harness.relay()
+    trimmed = harness.write(2)
+    drain(relay)
+    retained = harness.write(2)
+    drain(relay)
+    harness.redis.xtrim(harness.key(), maxlen=2, approximate=False)
+    assert summarize(compare(harness)) == (4, 0, sorted(trimmed), sorted(retained), [])
+
+
+@pytest.mark.long
+def test_event_that_is_processed_during_the_comparison_is_not_missing(harness, monkeypatch) -> None:
+    harness.write(3)
+    drain(harness.relay())
+    among = Acknowledgements.among
+
+    def consume_first(*arguments):
+        harness.consume()
+        return among(*arguments)
+
+    monkeypatch.setattr(Acknowledgements, "among", consume_first)
+    assert not compare(harness).missing
+    assert harness.effects().total() == 3
+
+
+@pytest.mark.long
+def test_comparison_fails_if_only_an_unavailable_redis_could_decide(harness, monkeypatch) -> None:
+    def fail(*_):
+        raise TransportUnavailable("Redis: timeout", "TimeoutError")
+
+    ids = harness.write(2)
+    drain(harness.relay())
+    monkeypatch.setattr(Router, "markers", fail)
+    with pytest.raises(TransportUnavailable):
+        compare(harness)
+    store_acknowledgement(harness)
+    assert summarize(compare(harness)) == (2, 0, sorted(ids), [], [])
+
+
+@pytest.mark.long
+def test_job_is_missing_once_it_has_left_its_queue(harness: RelayHarness) -> None:
+    topic = clerk.topics[0]
+    ids = harness.write(2, topic=topic, key=None, version=None)
+    drain(harness.relay())
+    assert summarize(compare(harness, clerk)) == (2, 0, [], sorted(ids), [])
+    harness.redis.zrem(f"{harness.key(topic)}:batches", ids[1])
+    assert summarize(compare(harness, clerk)) == (2, 0, [ids[1]], [ids[0]], [])
 
 
 @pytest.mark.long
@@ -145,7 +239,7 @@ def test_events_purged_from_the_outbox_are_not_extra(harness: RelayHarness) -> N
         (unrecorded,),
     )
     assert summarize(compare(harness)) == (2, 0, [], [], [str(unrecorded)])
-    output = command(harness, "--grace", "0")
+    output = command(harness)
     assert output.returncode == 3
     assert output.stdout.splitlines()[-1].startswith("5 processed events predate")
 
@@ -161,14 +255,14 @@ def test_repair_republishes_to_one_consumer_across_two_databases(
         theirs.db.execute("DELETE FROM public.processed_messages WHERE event_id = ANY (%s::uuid[])", (ids[:4],))
         theirs.db.execute("DELETE FROM public.effects WHERE event_id = ANY (%s::uuid[])", (ids[:4],))
         environment = {"OUTBOX_DATABASE_URL": harness.database_url, "DATABASE_URL": consumer_database_url}
-        done = command(harness, "--grace", "0", "--repair", **environment)
+        done = command(harness, "--repair", **environment)
         assert done.returncode == 3, done.stderr
         assert "30 events compared" in done.stdout
         assert "4 missing" in done.stdout
         assert "4 republished to ledger only" in done.stderr
         assert harness.length() == 30
         assert theirs.consume() == Counter(dict.fromkeys(ids, 1))
-        clean = command(harness, "--json", "--grace", "0", **environment)
+        clean = command(harness, "--json", **environment)
         assert clean.returncode == 0, clean.stderr
         assert json.loads(clean.stdout)["compared"] == 30
 
@@ -185,7 +279,11 @@ def test_json_includes_every_id(harness: RelayHarness) -> None:
     harness.make_tables()
     ids = harness.write(120)
     assert command(harness, "--days", "1000000").returncode == 2, "there is no such date"
-    found = json.loads(command(harness, "--json", "--grace", "0").stdout)
+    drain(harness.relay())
+    found = json.loads(command(harness, "--json").stdout)
+    assert (found["missing"], found["late"]) == ([], sorted(ids))
+    store_acknowledgement(harness)
+    found = json.loads(command(harness, "--json").stdout)
     assert found == {
         "compared": 120,
         "dead": 0,
@@ -208,11 +306,9 @@ def test_json_includes_every_id(harness: RelayHarness) -> None:
         "unchecked_outboxes": [],
         "uncompared_topics": {},
     }
-    found = json.loads(command(harness, "--json").stdout)
-    assert (found["missing"], found["late"]) == ([], sorted(ids))
 
 
-REPAIR = ("consumer", "reconcile", "tests.support.relay_harness:ledger", "--grace", "0", "--repair", "--rate", "0")
+REPAIR = ("consumer", "reconcile", "tests.support.relay_harness:ledger", "--repair", "--rate", "0")
 
 #: Back-pressure keeps a repair within one step (500 events) of the consumer, so it cannot finish before the fault.
 SHORT_STREAM = {"OUTBOX_MAX_STREAM_LENGTH": "100"}
@@ -223,6 +319,7 @@ def test_an_interrupted_repair_can_be_resumed(harness: RelayHarness, tmp_path: P
     """Events processed between the runs are no longer missing."""
     ids = harness.write(700)
     drain(harness.relay())
+    store_acknowledgement(harness)
     harness.redis.delete(harness.key())
     harness.make_tables()
     stream, log = replay_stream(TOPIC, "ledger"), tmp_path / "log"
@@ -250,7 +347,7 @@ def test_repair_restores_events_of_a_stream_that_was_replaced_with_the_same_ids(
         harness.redis.xadd(harness.key(), {"id": "external"}, entry_id)
     relay()
     assert harness.consume().total() == 0
-    repair = command(harness, "--grace", "0", "--repair")
+    repair = command(harness, "--repair")
     assert repair.returncode == 3, repair.stderr
     assert harness.consume() == Counter(dict.fromkeys(ids, 1))
 
@@ -274,6 +371,7 @@ def test_concurrent_repairs_survive_redis_data_loss(
         ids = harness.write(1000) + harness.write(500)
         harness.make_tables()
         assert drain(harness.relay()).published == 1500
+        store_acknowledgement(harness)
         harness.redis.flushall()
         harness.db.execute(WAIT_FOR_ADVISORY_LOCK)
         for effect in faults_at:
@@ -309,10 +407,9 @@ def test_a_large_comparison_is_exact_and_uses_bounded_memory(harness: RelayHarne
     """The missing IDs exceed the in-memory buffer, and the extra IDs exceed one lookup batch."""
     harness.db.execute("DROP INDEX public.outbox_xid")  # only relays need it, and it takes long to fill
     harness.db.execute("""
-        INSERT INTO public.outbox (event_id, topic, type, key, version, data, created_at)
+        INSERT INTO public.outbox (event_id, topic, type, key, version, data)
         SELECT ('01a00000-0000-7000-8000-' || lpad(to_hex(i), 12, '0'))::uuid,
-               'accounts', 'credited', 'A', i, '1'::bytea,
-               now() - CASE WHEN i <= 280000 THEN interval '1 hour' ELSE interval '0' END
+               'accounts', 'credited', 'A', i, '1'::bytea
         FROM generate_series(1, 300000) i
     """)
     harness.db.execute("""
@@ -323,6 +420,11 @@ def test_a_large_comparison_is_exact_and_uses_bounded_memory(harness: RelayHarne
         INSERT INTO public.processed_messages (consumer, event_id)
         SELECT 'ledger', gen_random_uuid() FROM generate_series(1, 110000)
     """)
+    harness.db.execute("""
+        INSERT INTO public.outbox_batch (seq, epoch, prev, snap, after, last, done, events, sealed_by)
+        VALUES (1, 1, '1:1:', pg_current_snapshot(), 0, 280000, false, 280000, pg_current_xact_id())
+    """)
+    store_acknowledgement(harness)
     harness.db.execute("ANALYZE public.outbox, public.processed_messages")
     done = command(harness, "--json", "--repair", "--rate", "0", program=("-c", MEASURED))
     assert done.returncode == 3, done.stderr

@@ -43,7 +43,7 @@ def reconcile(services, monkeypatch):
 
     def run(consumer, *options, exit_code):
         monkeypatch.setattr("consumer.cli.recovery.load_or_report", lambda _: consumer)
-        result = CliRunner().invoke(app, ["reconcile", "app:app", "--grace=0", *options], env=environment)
+        result = CliRunner().invoke(app, ["reconcile", "app:app", *options], env=environment)
         assert result.exit_code == exit_code, (result.output, result.exception)
         return json.loads(result.stdout) if "--json" in options else result.stdout
 

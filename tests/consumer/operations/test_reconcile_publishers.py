@@ -54,7 +54,7 @@ class Teams(SharedTopics):
         return str(result.exception)
 
 
-COMMAND = ("reconcile", "app:app", "--grace=0")
+COMMAND = ("reconcile", "app:app")
 
 
 @pytest.fixture
@@ -89,7 +89,7 @@ def test_own_outbox_is_refused_for_another_services_topic(teams, define, no_redi
     teams.record(None, Event(topic="invoices", type="issued", payload={}))
     teams.deliver("eu", "orders")
     teams.stop()
-    missing = teams.record("eu", Event(topic="orders", type="changed", payload={}))
+    unpublished = teams.record("eu", Event(topic="orders", type="changed", payload={}))
     if state == "flushed":
         teams.flush()
     environment = no_redis if state == "unavailable" else {}
@@ -97,7 +97,7 @@ def test_own_outbox_is_refused_for_another_services_topic(teams, define, no_redi
         refusal = teams.refusal(*options, **environment)
         assert "(orders)" in refusal
         assert "OUTBOX_DATABASE_URL" in refusal
-    assert teams.report("eu", code=3, **environment)["missing"] == missing
+    assert teams.report("eu", **environment)["late"] == unpublished
 
 
 def test_events_recorded_on_another_outboxs_topic_are_not_repaired(teams, define):
@@ -143,7 +143,7 @@ def test_named_outbox_is_compared_only_on_its_own_topics(teams, define):
     assert teams.report("eu", OUTBOX_NAME="billing")["compared"] == 1
     teams.stop()
     teams.record("us", Event(topic="orders", type="changed", payload={}))
-    result = teams.command(*COMMAND, code=3, OUTBOX_DATABASE_URL=teams.urls["us"])
+    result = teams.command(*COMMAND, OUTBOX_DATABASE_URL=teams.urls["us"])
     assert "other outboxes (eu)" in result.stdout
 
 
@@ -203,7 +203,7 @@ def test_unused_outbox_is_refused_although_no_other_is_known(teams, define, no_r
     teams.flush()
     environment = no_redis if state == "unavailable" else {}
     assert "nothing was compared" in teams.refusal(**environment)
-    assert len(teams.report("eu", code=3, **environment)["missing"]) == 1
+    assert len(teams.report("eu")["late"]) == 1
 
 
 def test_new_site_fails_until_it_has_an_event(teams, define, no_redis):
@@ -217,13 +217,13 @@ def test_new_site_fails_until_it_has_an_event(teams, define, no_redis):
     assert "nothing was compared" in teams.refusal(**no_redis)
     teams.stop()
     unpublished = teams.record(None, Event(topic="orders", type="changed", payload={}))
-    assert teams.report(None, code=3)["missing"] == unpublished
+    assert teams.report(None)["late"] == unpublished
 
 
 def test_unpublished_topic_is_named_beside_a_compared_one(teams, define):
     define("orders", "returns")
     teams.record(None, Event(topic="orders", type="changed", payload={}))
-    assert teams.report(None, code=3)["uncompared_topics"] == {"returns": "unpublished"}
+    assert teams.report(None)["uncompared_topics"] == {"returns": "unpublished"}
 
 
 def enqueue_job(teams, database):

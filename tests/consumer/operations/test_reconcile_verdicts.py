@@ -20,19 +20,19 @@ from outbox.store.reconciliation import RepeatedEvent
 from tests.support.relay_harness import note
 
 ID = uuid.UUID("5f0c1b1e-7c1d-4a0e-9a55-0d6f1c2b3a49")
-DEADLINE = datetime(2030, 1, 1, tzinfo=UTC)
-BEFORE = DEADLINE - timedelta(seconds=1)
-AFTER = DEADLINE + timedelta(seconds=1)
+NOW = datetime(2030, 1, 1, tzinfo=UTC)
+BEFORE = NOW - timedelta(seconds=1)
+AFTER = NOW + timedelta(seconds=1)
 
 
 @pytest.mark.parametrize(
     ("created_at", "run_at", "facts", "expected"),
     [
         (BEFORE, None, {}, "missing"),
-        (DEADLINE, None, {}, "missing"),
-        (AFTER, None, {}, "late"),
+        (AFTER, None, {}, "missing"),
+        (BEFORE, None, {"is_acknowledged": False}, "late"),
         (BEFORE, AFTER.isoformat(), {}, "late"),
-        (AFTER, BEFORE.isoformat(), {}, "late"),
+        (BEFORE, BEFORE.isoformat(), {"is_acknowledged": False}, "late"),
         (BEFORE, BEFORE.isoformat(), {}, "missing"),
         (BEFORE, "tomorrow", {}, "missing"),
         (BEFORE, "2031-01-01T00:00:00", {}, "missing"),  # no time zone
@@ -42,9 +42,9 @@ AFTER = DEADLINE + timedelta(seconds=1)
     ],
 )
 def test_unapplied_event(created_at, run_at, facts, expected):
-    event = Recorded(ID, 1, "placed", created_at, run_at, "orders")
-    absent = Unapplied(event, is_stale=False, was_processed_earlier=False, is_before_start=False)
-    assert classify_unapplied(absent._replace(**facts), DEADLINE) == expected
+    event = Recorded(ID, 1, "placed", created_at, run_at, "orders", None)
+    absent = Unapplied(event, is_stale=False, was_processed_earlier=False, is_before_start=False, is_acknowledged=True)
+    assert classify_unapplied(absent._replace(**facts), NOW) == expected
 
 
 @pytest.mark.parametrize(
@@ -56,8 +56,8 @@ def test_unapplied_event(created_at, run_at, facts, expected):
         ({"is_in_an_outbox": True, "recorded_by": 999}, [], "explained"),
         ({"recorded_by": 1000}, [], "older"),
         ({"recorded_by": 999}, ["eu"], "older"),
-        ({"id": tick_id("clerk", "digest", DEADLINE)}, [], "explained"),
-        ({"id": tick_id("other", "digest", DEADLINE)}, [], "extra"),
+        ({"id": tick_id("clerk", "digest", NOW)}, [], "explained"),
+        ({"id": tick_id("other", "digest", NOW)}, [], "extra"),
         ({"id": uuid.UUID("ffffffff-ffff-7fff-bfff-ffffffffffff")}, [], "extra"),  # beyond the range of datetime
     ],
 )

@@ -11,7 +11,7 @@ from consumer import Consumer
 from consumer.cli.application import app
 from outbox import Event, record
 from outbox.transport import replay_stream
-from tests.support.relay_harness import TOPIC, RelayHarness, note
+from tests.support.relay_harness import TOPIC, RelayHarness, drain, note
 
 pytestmark = pytest.mark.long
 
@@ -45,7 +45,7 @@ def reconcile(harness, monkeypatch):
 
     def run(consumer, *options, exit_code):
         monkeypatch.setattr("consumer.cli.recovery.load_or_report", lambda _: consumer)
-        result = CliRunner().invoke(app, ["reconcile", "app:app", "--grace=0", *options], env=environment)
+        result = CliRunner().invoke(app, ["reconcile", "app:app", *options], env=environment)
         assert result.exit_code == exit_code, (result.output, result.exception)
         return json.loads(result.stdout) if "--json" in options else result.output
 
@@ -118,6 +118,9 @@ def test_a_repair_sends_only_the_first_event_of_a_missing_id(harness, shop, reco
     event_id = str(uuid.uuid4())
     write(harness, event_id)
     write(harness, event_id, topic="billing")
+    drain(harness.relay())
+    for topic in (TOPIC, "billing"):
+        harness.redis.xgroup_create(harness.key(topic), "ledger", "$")
     report = reconcile(shop, "--json", "--repair", exit_code=3)
     assert report["reused_ids"] == report["missing"] == [event_id]
     assert harness.ids(replay_stream(TOPIC, "ledger")) == [event_id]

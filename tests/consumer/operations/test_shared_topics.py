@@ -52,7 +52,7 @@ def deliver(shared: SharedTopics, name: str | None, *events: Event) -> list[str]
 
 def reconcile(shared: SharedTopics, name: str | None, *others: str | None, code: int = 0) -> Any:
     options = [f"--other-outbox={shared.urls[other]}" for other in others]
-    command = ("reconcile", f"{__name__}:wallet", "--grace=0", "--repair", *options)
+    command = ("reconcile", f"{__name__}:wallet", "--repair", *options)
     return shared.json(*command, code=code, OUTBOX_DATABASE_URL=shared.urls[name])
 
 

@@ -142,13 +142,56 @@ def test_start_outlasts_a_change_of_the_option(services, start):
     assert services.settle() == new
 
 
-def test_replay_delivers_old_events(services):
+def test_replay_that_names_the_consumer_delivers_old_events(services):
     old = publish_old(services)
     services.start(mailer())
     assert services.settle() == []
     outbox = services.outbox
     list(replay(Store(), outbox.db, outbox.transport(), outbox.settings(), Selection(topic=TOPIC), consumer="ledger"))
     services.run_until(lambda: services.database.effects() == sorted(old))
+
+
+@pytest.mark.parametrize("circumstance", ["", "flush", "deleted batches", "busy relay"])
+def test_replay_to_all_consumers_delivers_only_what_follows_the_start(services, monkeypatch, circumstance):
+    outbox = services.outbox
+    with outbox.connect() as producer:
+        new = outbox.write(1, producer)  # recorded before the start, and committed after it
+        publish_old(services)
+        services.start(mailer())
+    new += outbox.write(2)
+    assert services.settle() == sorted(new)
+    services.database.db.execute("TRUNCATE effects, processed_messages")
+    transport = outbox.transport()
+    publish = transport.publish
+
+    def publish_around_the_relay(parts):
+        replies = publish(parts[:1])
+        new.extend(outbox.write(1))
+        drain(services.relay)
+        return replies + publish(parts[1:])
+
+    if circumstance == "flush":
+        services.flush()
+    elif circumstance == "deleted batches":
+        outbox.db.execute("DELETE FROM outbox_stream WHERE seq < 3; DELETE FROM outbox_batch WHERE seq < 3")
+    elif circumstance == "busy relay":
+        monkeypatch.setattr(transport, "publish", publish_around_the_relay)
+    selection = Selection(up_to_position=outbox.one("SELECT max(position) FROM outbox"))
+    *_, last = replay(Store(), outbox.db, transport, outbox.settings(), selection)
+    assert last.events == 15
+    services.run_until(lambda: set(services.database.effects()) >= set(new))
+    assert services.settle() == sorted(new)
+
+
+def test_replay_of_old_events_is_not_an_old_backlog(services):
+    outbox = services.outbox
+    outbox.write(2)
+    drain(services.relay)
+    outbox.redis.xgroup_create(outbox.key(), "reports", "$")
+    outbox.db.execute("UPDATE outbox_batch SET sealed_at = sealed_at - interval '1 day'")
+    list(replay(Store(), outbox.db, outbox.transport(), outbox.settings(), Selection()))
+    [group] = outbox.transport().backlogs({TOPIC: ["reports"]})[TOPIC].groups
+    assert group.seconds < 3600
 
 
 @pytest.mark.parametrize("fault", ["lost reply", "flush"])

@@ -178,7 +178,7 @@ class Soak:
 
     def _repair(self, name: str) -> None:
         target = f"tests.faults.soak.handlers:{name}"
-        self.command("consumer", "reconcile", target, "--repair", "--grace=0", consumer=name, success=_DIFFERENCES)
+        self.command("consumer", "reconcile", target, "--repair", consumer=name, success=_DIFFERENCES)
 
     def _relay_command(self) -> Sequence[str]:
         return "outbox", "relay"

@@ -172,7 +172,7 @@ class Deployment:
             "REDIS_URL": self._sandbox.redis_url,
             "OUTBOX_LANES": f"{TOPIC}={LANES[TOPIC]}",
         }
-        command = [sys.executable, "-m", "consumer", "reconcile", f"{__name__}:billing", "--repair", "--grace", "0"]
+        command = [sys.executable, "-m", "consumer", "reconcile", f"{__name__}:billing", "--repair"]
         done = forkserver.run(command, env=os.environ | environment, capture_output=True, text=True, check=False)
         assert done.returncode == 3, f"reconcile found no difference, or failed: {done.stdout}{done.stderr}"
 

@@ -113,7 +113,7 @@ class Failover:
     def reconcile(self):
         with self.outbox.connect() as recorded, psycopg.connect(self.own.url) as ledger:
             now = Store().events.now(recorded)
-            return reconcile(app, recorded, ledger, since=now - timedelta(days=1), now=now, grace=timedelta(0))
+            return reconcile(app, recorded, ledger, since=now - timedelta(days=1), now=now)
 
     def repair(self):
         """Run the command, and return its exit code and output."""
