@@ -43,7 +43,7 @@ def consumer_problems(consumer: ConsumerStatus, thresholds: Thresholds = DEFAULT
             "its own REDIS_URL or OUTBOX_KEY_PREFIX.",
         ).about(name)
     if consumer.refused_topics:
-        yield refused_outbox(name, consumer.refused_topics)
+        yield refused_outbox(name, consumer.refused_topics, database_note(consumer))
     if consumer.is_name_shared:
         yield warning(
             "name-shared",
@@ -167,14 +167,14 @@ def _lost_events(consumer: ConsumerStatus) -> Iterator[Finding]:
         ).about(name)
 
 
-def refused_outbox(name: str, topics: list[str]) -> Finding:
+def refused_outbox(name: str, topics: list[str], note: str = "") -> Finding:
     """Report that a worker applies nothing, because another outbox than before publishes these topics."""
     return error(
         "outbox-refused",
         f"consumer {name} refuses the outbox that publishes {', '.join(topics)}, because another one has fed its "
         "database",
         "Check the REDIS_URL and OUTBOX_KEY_PREFIX of its workers. If the producer's database was recreated, run "
-        f"`consumer adopt {name}` with the consumer's settings.",
+        f"`consumer adopt {name}`.{note}",
     ).about(name, topics)
 
 

@@ -5,12 +5,15 @@
 import pytest
 
 from consumer import Consumer
+from consumer.cli import app
 from consumer.operations.resync import Unfinished
 from outbox.errors import SettingsError
 from outbox.postgres import schema as schemas
 from outbox.transport.copies import Differences
 from tests.outbox.recorded_tables.database import connect
+from tests.support import cached_cli
 from tests.support.copies import SHAPE, copying
+from tests.support.waiting import eventually
 
 pytestmark = pytest.mark.long
 
@@ -28,6 +31,17 @@ def staging(services, migrated_databases):
         database.record(columns=["cents", "name"])
         yield database
         _stop_all(services)
+
+
+def _adopt(services, relay, prefix):
+    """Let the workers accept the relay's outbox, which leaves the copy to its own guards."""
+    settings = {"DATABASE_URL": services.store.url, "REDIS_URL": services.redis_url, "OUTBOX_KEY_PREFIX": prefix}
+
+    def is_adopted():
+        relay.run_once()
+        return cached_cli.invoke(app, ["adopt", "store", "--yes"], env=settings).exit_code == 0
+
+    eventually(is_adopted)
 
 
 def _stop_all(services):
@@ -70,7 +84,7 @@ def test_snapshot_of_another_database_needs_the_override(services, staging, is_f
         services.run_for(30, 10)
     _stop_all(services)
     services.prefix += "new:"
-    services.relay(database_url=staging.url)
+    _adopt(services, services.relay(database_url=staging.url), services.prefix)
     services.worker()
     services.until(lambda: (resync := services.states()[0].resync) and resync.wait == "other_source")
     abandoned = services.resync_steps(is_new_source=True)
@@ -95,12 +109,12 @@ def test_refused_database_causes_no_later_deletion(services, staging, is_repaire
         staging.record_rows()
         staging.execute("DELETE FROM outbox")
     elsewhere = f"{services.prefix}staging:"
-    services.relay(database_url=staging.url, key_prefix=elsewhere)
+    _adopt(services, services.relay(database_url=staging.url, key_prefix=elsewhere), elsewhere)
     services.worker(key_prefix=elsewhere)
     services.until(lambda: (resync := services.states()[0].resync) and resync.wait == "other_source")
     _stop_all(services)
 
-    services.relay()
+    _adopt(services, services.relay(), services.prefix)
     services.worker()
 
     def is_settled():
@@ -125,7 +139,7 @@ def test_remedy_repairs_a_copy_that_was_filled_from_the_wrong_database(services,
     services.until_compared()
     _stop_all(services)
 
-    services.relay()
+    _adopt(services, services.relay(), services.prefix)
     services.worker()
     services.until(lambda: (resync := services.states()[0].resync) and resync.wait == "other_source")
     with pytest.raises(Unfinished, match=r"filled from the wrong one, run .* --new-source"):

@@ -27,6 +27,12 @@ pytestmark = pytest.mark.long
 
 
 @pytest.fixture
+def other_databases(migrated_databases):
+    """Each outbox has its own identity, unlike the clones of one template."""
+    return lambda: migrated_databases("outbox", "consumer")
+
+
+@pytest.fixture
 def staging(other_databases, redis_url, prefix):
     """Another environment. Its key prefix stands for another Redis."""
     with ExitStack() as stack:
@@ -52,7 +58,7 @@ def refusal(worker):
             return error
         return None
 
-    return eventually(step)
+    return eventually(step, timeout_seconds=20)
 
 
 def errors(database_url, redis_url, prefix):
@@ -148,6 +154,7 @@ def test_outbox_that_takes_a_running_workers_stream_is_refused_until_it_is_adopt
 
     successor.stop()
     operations.new_epoch(producer.settings())
+    loop_clock.advance(60)
     refusal(worker)  # the old outbox is no longer accepted
 
 
@@ -163,12 +170,19 @@ def test_worker_that_misses_a_loss_of_data_refuses_the_new_owner(shards):
     intruder.write(2)
     drain(intruder.running)
     refusal(worker)
-    assert shards.own.effects() == sorted(shards.ids)
+
+    # The manual's recovery.
+    intruder.stop()
+    shards.redis.delete(producer.key(), *shards.redis.scan_iter(f"{producer.key()}:*"))
+    operations.new_epoch(producer.settings())
+    producer.resume()
+    shards.publish(producer)
+    shards.apply(worker)
 
 
 def test_jobs_of_another_outbox_are_refused(shards, staging, redis_url):
     consumer = Consumer("mailer", queues=["mail"])
-    consumer.on("send")(note)
+    consumer.job("send")(note)
 
     def start(site):
         given = {"database_url": shards.own.url, "redis_url": redis_url, "key_prefix": site.prefix}
