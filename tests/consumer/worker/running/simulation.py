@@ -368,6 +368,7 @@ def _dispatcher(servers: _Servers, concurrency: int, calls: list[Call]) -> Seria
         screens,
         None,
         poller=poller,
+        feeds=screens,
         start_times=screens,
         before_read=Scheduler(),
         suspects=False,
