@@ -228,6 +228,9 @@ class Relay:
             counts.standing_by = True
         except BaseException as error:
             self._loaded = False
+            if isinstance(error, psycopg.OperationalError):
+                # A prepared plan can go on hiding rows after the role has been exempted from row-level security.
+                self._context.disconnect()
             if isinstance(error, NotYetSafe):
                 self._context.observe(ReplicaWaitTimedOut(error.code))
             elif code := _error_code(error):

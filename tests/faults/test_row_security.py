@@ -40,6 +40,7 @@ class Site(RelayHarness):
 
     def create_role(self):
         self.make_tables()
+        self.engines = []
         self.role = f"r{self.prefix[:-1]}"
         self.url = with_role(self.database_url, self.role)
         self.db.execute(f"CREATE ROLE {self.role}")
@@ -76,6 +77,8 @@ def site(database_url, redis_url, prefix):
     with Site(database_url, redis_url, prefix) as created:
         created.create_role()
         yield created
+    for engine in created.engines:
+        engine.dispose()
     with psycopg.connect(database_url, autocommit=True) as db:
         db.execute(f"DROP OWNED BY {created.role} CASCADE; DROP ROLE {created.role}")
 
@@ -84,7 +87,8 @@ def consumer_of(site, order=Order.ANY, *, is_joined=False):
     options = {}
     if is_joined:
         url = sqlalchemy.make_url(site.url).set(drivername="postgresql+psycopg")
-        options["database"] = sqlalchemy.create_engine(url, poolclass=sqlalchemy.NullPool)
+        options["database"] = sqlalchemy.create_engine(url)
+        site.engines.append(options["database"])
     consumer = Consumer("ledger", topics=[TOPIC], **options)
     consumer.on("credited", order=order)(note)
     return consumer
@@ -210,9 +214,11 @@ def test_replay_fails_instead_of_omitting_events(site):
 def test_worker_runs_nothing_while_its_ledger_is_hidden(site, table, is_joined):
     relay = site.relay()
     with site.worker(consumer_of(site, Order.KEY, is_joined=is_joined)) as worker:
-        before = site.write(12)
-        drain(relay)
-        site.apply(worker, before)
+        before = []
+        for _ in range(8):  # until the statements are prepared
+            before += site.write(2)
+            drain(relay)
+            site.apply(worker, before)
         site.secure(table)
         during = site.write(3)
         drain(relay)
