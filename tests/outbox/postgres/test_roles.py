@@ -269,7 +269,7 @@ def test_monitor_and_operator_can_run_their_commands(role_env: RoleEnvironment) 
         (consumer_app, "dead", "list", ledger.name),
         (consumer_app, "dead", "show", ledger.name, "1"),
         (consumer_app, "waiting", ledger.name),
-        (consumer_app, "reconcile", "tests.support.relay_harness:ledger", "--grace=0"),
+        (consumer_app, "reconcile", "tests.support.relay_harness:ledger"),
     ]
     acts = [
         (app, "new-epoch", "--yes"),

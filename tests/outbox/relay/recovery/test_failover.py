@@ -369,7 +369,7 @@ def test_a_consumers_database_fails_over_to_a_standby_that_was_behind(
         promote(standby)
         with RelayHarness(standby.url, redis_url) as after:
             assert after.consume() == once(ids[:6]), "the loss is not yet detected"
-            repair = ("consumer", "reconcile", "tests.support.relay_harness:ledger", "--grace", "0")
+            repair = ("consumer", "reconcile", "tests.support.relay_harness:ledger")
             environment = {"OUTBOX_DATABASE_URL": database_url}
             assert after.start(*repair, "--repair", **environment).wait() == 3
             assert after.consume() == once(ids[:6], lost)
