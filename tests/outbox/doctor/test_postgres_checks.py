@@ -249,7 +249,10 @@ def test_fsync_may_be_off_only_if_commits_wait_for_neon_storage(
 @pytest.mark.long
 @pytest.mark.parametrize(
     ("side", "needed", "optional"),
-    [("outbox", "outbox_schema_version", "outbox_lease"), ("consumer", "dead_letters", "failure_history")],
+    [
+        ("outbox", "outbox_schema_version", "outbox_default"),
+        ("consumer", "failure_history", "processed_messages_default"),
+    ],
 )
 def test_reports_row_security_that_applies_to_the_role(
     harness: RelayHarness, side: str, needed: str, optional: str
