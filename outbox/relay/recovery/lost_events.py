@@ -58,17 +58,16 @@ class LostEventFinder:
         self._reported: dict[str, Marker] = {}
         self._scan_timed_out = False  # the outbox is too large to scan
 
-    def idle_streams(self) -> list[str]:
-        """Return the streams that have a consumer, but no retained batch.
+    def reported_streams(self) -> list[str]:
+        """Return the streams in the consumers' reports. A failover can lose a stream's groups with its first batch.
 
-        A failover can lose a stream's groups together with its first batch. The consumers' reports still name it.
+        Raises:
+            NodeUnavailable: The reports' node is down.
         """
         lanes = self._context.settings.lanes
         reports = self._context.capabilities.reports.read().values()
         topics = {topic for report in reports for topic in report.topics}
-        reported = [name for topic in topics for name in streams_of(topic, lanes.get(topic, 1))]
-        names = {*self._streams.declared, *reported}
-        return sorted(name for name in names if name not in self._streams and not is_queue(name))
+        return [name for topic in topics for name in streams_of(topic, lanes.get(topic, 1))]
 
     def report(self, connection: Connection, name: str, marker: Marker) -> None:
         """List and log a stream's events that PostgreSQL lost in a failover or restore.

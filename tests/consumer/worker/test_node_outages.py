@@ -133,7 +133,7 @@ def test_delivery_waits_for_its_list_of_lost_events(scene, monkeypatch):
     scene.redis.xadd(list_key(scene.outbox.key(TOPIC)), {"id": ""}, maxlen=0, approximate=False)
     scene.publish(1)
     with monkeypatch.context() as patch:
-        patch.setattr(LostEntries, "read", lambda _, cursors: dict.fromkeys(cursors, TIMEOUT))
+        patch.setattr(LostEntries, "read", lambda _, cursors, _deliveries: dict.fromkeys(cursors, TIMEOUT))
         assert not worker.run_once()
     check(worker)
     scene.apply(worker, 0)
@@ -221,7 +221,7 @@ def test_kept_delivery_waits_for_its_list_of_lost_events(scene, monkeypatch):
         with pytest.raises(DatabaseUnavailable):
             eventually(worker.run_once)
     with monkeypatch.context() as patch:
-        patch.setattr(LostEntries, "read", lambda _, cursors: dict.fromkeys(cursors, TIMEOUT))
+        patch.setattr(LostEntries, "read", lambda _, cursors, _deliveries: dict.fromkeys(cursors, TIMEOUT))
         assert not worker.run_once()
     check(worker)
     scene.apply(worker, 0)

@@ -6,6 +6,7 @@ from contextlib import ExitStack
 from datetime import timedelta
 from pathlib import Path
 from types import SimpleNamespace
+from unittest import mock
 
 import psycopg
 import pytest
@@ -21,11 +22,12 @@ from consumer.settings import ConsumerSettings
 from consumer.worker import Worker
 from outbox import operations
 from outbox.diagnostics.judge.consumer_problems import consumer_problems
-from outbox.errors import AccessDenied, DatabaseUnavailable, SettingsError, TransportUnavailable
+from outbox.errors import AccessDenied, DatabaseUnavailable, NodeUnavailable, SettingsError, TransportUnavailable
 from outbox.scheduler import QUIET_SECONDS
 from outbox.store import Store
 from outbox.store.events import EventQueries
 from outbox.store.windows import BEGINNING
+from outbox.transport.reports import ConsumerReports
 from outbox.transport.stream.lost import LostEntries
 from tests.support import loop_clock
 from tests.support.relay_harness import TOPIC, RelayHarness, drain, note
@@ -489,7 +491,7 @@ def test_relay_publishes_nothing_until_the_list_is_stored(failover, monkeypatch)
 
 @pytest.mark.long
 @pytest.mark.parametrize("has_other_topic", [False, True])
-def test_first_events_of_a_topic_are_reported_without_a_later_one(failover, has_other_topic):
+def test_first_events_of_a_topic_are_reported_without_a_later_one(failover, monkeypatch, has_other_topic):
     if has_other_topic:
         failover.publish(Order.ANY, 1, topic="other")
     failover.backup = failover.outbox.one("SELECT coalesce(max(position), 0), count(*) FROM outbox")
@@ -499,8 +501,16 @@ def test_first_events_of_a_topic_are_reported_without_a_later_one(failover, has_
     failover.lose()
     failover.outbox.db.execute("DELETE FROM outbox_group")
     Store().epochs.open(failover.outbox.db, 2)  # as on a promoted standby
-    drain(failover.relay)
-    eventually(lambda: worker.run_once() is not None and failover.letters())
+    with monkeypatch.context() as patch:
+        patch.setattr(ConsumerReports, "read", mock.Mock(side_effect=NodeUnavailable("timed out", "TIMEOUT")))
+        drain(failover.relay)
+
+    def is_reported():
+        failover.relay.run_once()
+        worker.run_once()
+        return failover.letters()
+
+    eventually(is_reported, timeout_seconds=20)
     assert failover.letters() == [(each, "lost_applied") for each in lost]
 
 
