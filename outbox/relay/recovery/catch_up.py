@@ -8,11 +8,12 @@ were sealed but never published. Consumers deduplicate by event ID.
 from __future__ import annotations
 
 from collections.abc import Mapping
+from contextlib import suppress
 from dataclasses import replace
 
 from outbox import clock
 from outbox.envelope import wire
-from outbox.errors import TooLarge, TransportError, TransportUnavailable
+from outbox.errors import NodeUnavailable, TooLarge, TransportError, TransportUnavailable
 from outbox.loggers import Logger
 from outbox.relay.backpressure import Backpressure
 from outbox.relay.context import RelayContext
@@ -95,17 +96,23 @@ class CatchUp:
         self._losses.record_progress(readable)
 
     def _check_idle_streams(self) -> None:
-        """Find lost events in the streams without retained batches."""
+        """Find lost events in the streams without retained batches. It is repeated while a node is unavailable."""
         transport = self._context.transport
         connection = self._context.connect()
-        idle = self._lost_events.idle_streams()
+        known = set(self._streams.declared)
+        has_reports = False
+        with suppress(NodeUnavailable):
+            known.update(self._lost_events.reported_streams())
+            has_reports = True
+        idle = sorted(name for name in known if name not in self._streams and not is_queue(name))
         markers = check_marker_owners(transport, self._epochs.identity, transport.markers(idle))
         for name, marker in markers.items():
             if not isinstance(marker, Marker) or marker.epoch >= self._epochs.current:
                 continue
             if not self._epochs.is_known(connection, name, marker):
                 self._lost_events.report(connection, name, marker)
-        self._idle_checked_in = self._epochs.current
+        if has_reports and not any(isinstance(marker, NodeUnavailable) for marker in markers.values()):
+            self._idle_checked_in = self._epochs.current
 
     def republish(self, name: str, stream: Stream, expected: Marker | None, after: int | None = None) -> None:
         """Publish a stream's batches from its marker, or from `after`, up to the newest.
