@@ -20,6 +20,7 @@ from outbox.postgres.schema import (
     Branch,
     check_choices,
     choice_statements,
+    close_if_reopened,
     exists_sql,
     has_tables_sql,
     is_compatible,
@@ -62,7 +63,9 @@ else:
     for statement in choosing:
         run(statement)
     is_current = any(is_compatible(revision, branch) for revision in revisions)
-    if revisions and not is_current:
+    if is_current:
+        close_if_reopened(run, branch, schema)
+    elif revisions:
         check_choices(run, branch, schema)
     has_converted = convert_next(run, schema, max(revisions, default=None))
     if not has_converted and not is_current:

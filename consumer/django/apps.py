@@ -35,6 +35,7 @@ class OutboxConfig(AppConfig):
             import_module("django.tasks")  # Django checks the task backends only if this has been imported
         pre_migrate.connect(_migrate_tables, sender=self)
         post_migrate.connect(_create_result_tables, sender=self)
+        post_migrate.connect(_close_result_tables, sender=self)
         post_migrate.connect(_check_recorded_tables, sender=self)
         connection_created.connect(_extend_flush)
 
@@ -118,4 +119,9 @@ def _create_result_tables(app_config: AppConfig, using: str, **_: Any) -> None:
         with connections[using].schema_editor() as editor:
             for model in missing:
                 editor.create_model(model)
-            close_task_tables(connections[using])
+
+
+def _close_result_tables(using: str, plan: Sequence[object] | None = None, **_: Any) -> None:
+    """Unlike a Django migration, this also runs after a restore or a later ``--revoke``. ``flush`` sends no plan."""
+    if plan is not None and using == configuration.database():
+        close_task_tables(connections[using])

@@ -36,7 +36,9 @@ _TRANSIENT: Final = frozenset({"redis-memory", "redis-aof", "redis-snapshot", "s
 _UNSAFE_WARNINGS: Final = frozenset({"database-synchronous-commit", "redis-cluster", "redis-info"})
 #: Errors with which delivery works. Refusing to start would prevent the repair, or stop the unaffected events too.
 #: ``checkpoints`` is not one, because it cannot tell a restored database from a copy of production.
-_ADVISORY_ERRORS: Final = frozenset({"consumer-gap", "default-partition-missing", "table-unrecorded"})
+_ADVISORY_ERRORS: Final = frozenset(
+    {"consumer-gap", "default-partition-missing", "default-privileges", "table-unrecorded"}
+)
 #: Warnings that startup checks log, but that allow a strict start.
 _ADVISORY_WARNINGS: Final = frozenset(
     {

@@ -261,18 +261,25 @@ def check_grants(
     """Check for other roles that got access to the objects of `branch` through default privileges."""
     with read_only_transaction(connection):
         found = access.implicit_grantees(connection, branch, schema, table_names(roles))
-    command = f"{branch} roles" + ("" if schema == "public" else f" --schema {shlex.quote(schema)}")
+    command = f"{branch} migrate" + ("" if schema == "public" else f" --schema {shlex.quote(schema)}")
     for grantee in found:
         name = shlex.quote(grantee.role)
+        if grantee.is_blanket and not grantee.has_login:
+            yield error(
+                "default-privileges",
+                f"the {branch} tables in schema {schema} are open to role {grantee.role}, as after restoring a dump",
+                f"Run `{command}` to close them. With the Django app, also run `manage.py migrate`.",
+            )
+            continue
         if grantee.has_login:
-            fix = f"Grant it the generated roles that it needs, then run: {command} --revoke {name} | psql."
+            fix = f"Grant it the generated roles that it needs, then run: {command} --revoke {name}."
         else:
-            fix = f"Revoke it: {command} --revoke {name} | psql."
+            fix = f"Revoke it: {command} --revoke {name}."
         yield warning(
             "default-privileges",
             f"role {grantee.role} has access to {format_count(grantee.objects, f'{branch} object')} in schema {schema} "
             "through default privileges or GRANT ALL, which can expose payloads or let it change what is applied",
-            f"{fix} If the access is intended, run: {command} --keep {name} | psql.",
+            f"{fix} If the access is intended, run: {command} --keep {name}.",
         )
     if not found:
         yield ok("default-privileges", f"default privileges give no other role access to the {branch} tables")

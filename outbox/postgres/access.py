@@ -34,11 +34,13 @@ class ImplicitGrantee:
     Attributes:
         objects: The number of tables, views, partitions, sequences and functions that it has privileges on.
         has_login: It can log in, or a login role inherits its privileges, so an application may depend on them.
+        is_blanket: Its grants include the version table, as those of a restore or of ``GRANT … ON ALL TABLES`` do.
     """
 
     role: str
     objects: int
     has_login: bool
+    is_blanket: bool
 
 
 def implicit_grantees(
@@ -46,7 +48,7 @@ def implicit_grantees(
 ) -> list[ImplicitGrantee]:
     """Return the roles with implicit grants on `tables` and their related objects. Reads only the catalogs."""
     grants = grants_clause(branch, schema, tables)
-    query = sql.SQL("{} SELECT role, objects, has_login FROM implicit ORDER BY role").format(grants)
+    query = sql.SQL("{} SELECT role, objects, has_login, is_blanket FROM implicit ORDER BY role").format(grants)
     return [ImplicitGrantee(*row) for row in connection.execute(query)]
 
 

@@ -38,6 +38,8 @@ def upgrade_step(connection: Any, branch: schemas.Branch, schema: str) -> bool:
     since = _prepare(connection, branch, schema)
     statements = _statements(branch, schema, since)  # may be slow, because it imports Alembic
     execute(connection, schemas.LIMIT_IDLE_TIME)
+    if not statements:
+        schemas.close_if_reopened(partial(execute, connection), branch, schema)
     has_converted = convert_next(partial(execute, connection), schema, since)
     if not has_converted:
         for statement in statements:

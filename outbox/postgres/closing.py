@@ -5,6 +5,9 @@ login, so it also closes whatever its revisions add. A role with a login keeps i
 application. If an application may depend on the grants of another role, nothing is changed until an operator has chosen
 to keep or to revoke them. A first installation has no writes to stop, and so needs no choice.
 
+Restoring a dump applies the default privileges again. The migrate commands then close the objects by the same rule,
+although no revision is missing.
+
 See `outbox.postgres.implicit_grants` for the terms.
 """
 
@@ -124,7 +127,7 @@ NO_CHOICES: Final = Choices()
 
 
 class Closing:
-    """Builds the statements for one branch. All methods but `refusal_query` return PL/pgSQL."""
+    """Builds the statements for one branch. The methods return PL/pgSQL, unless they return a query."""
 
     def __init__(self, branch: str, schema: str, tables: Collection[str] = ()) -> None:
         """`tables` are further names or patterns, besides those of `BRANCH_TABLES`."""
@@ -155,6 +158,11 @@ class Closing:
         if self._schema != "public":
             command += f" --schema {shlex.quote(self._schema)}"
         query = sql.SQL(_REFUSAL).format(grants=self._grants, branch=self._branch, schema=self._schema, command=command)
+        return query.as_string(None)
+
+    def reopened_query(self) -> str:
+        """Return a query that has a row if a restore or a grant on all tables has undone `close`."""
+        query = sql.SQL("{} SELECT role FROM implicit WHERE is_blanket AND NOT has_login").format(self._grants)
         return query.as_string(None)
 
     def refuse(self, command: str = "migrate") -> str:

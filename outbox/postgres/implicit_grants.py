@@ -44,9 +44,11 @@ _GRANTS: Final = """
 
 #: `implicit` has a row per grantee. A kept role is marked by a column privilege on the version table, which default
 #: privileges cannot produce. The triggers of a recorded table run as the role that owns their function, so that role
-#: counts as having a login.
+#: counts as having a login. A restore and ``GRANT … ON ALL TABLES`` include the version table, which a grant that was
+#: meant for these tables omits, so that table tells `is_blanket`.
 _IMPLICIT: Final = """, implicit AS (
-        SELECT grantee, role, count(*) AS objects, grantee <> 0 AND EXISTS (
+        SELECT grantee, role, count(*) AS objects, bool_or(name ~ '_schema_version$') AS is_blanket,
+            grantee <> 0 AND EXISTS (
             SELECT FROM others o WHERE pg_has_role(o.oid, grantee, 'USAGE') AND (rolcanlogin OR o.oid IN (
                 SELECT proowner FROM pg_catalog.pg_proc WHERE proname ~ '^_outbox_(recording|changes)_'))) AS has_login
         FROM grants

@@ -182,6 +182,7 @@ def upgrade_sql(branch: Branch, *, schema: str = "public", choices: Choices = NO
             body = revisions[heading[1]] = []
         else:  # PL/pgSQL rejects a result that has no destination
             body.append(re.sub(r" RETURNING [^\n]+\.version_num;", ";", statement))
+    closing = Closing(branch, schema)
     no_revision = sql.quote(str(missing_revision_error(branch, schema)))
     revisions[head(branch)] += [*choice_statements(branch, schema, choices), statement_after(branch, schema)]
 
@@ -198,8 +199,11 @@ def upgrade_sql(branch: Branch, *, schema: str = "public", choices: Choices = NO
         _only_if(f"NOT {exists_sql(schema)}", f'CREATE SCHEMA "{schema}";'),
         _only_if(f"NOT {exists_sql(schema, f'{branch}_schema_version')}", create_version_table),
         *choice_statements(branch, schema, choices),
-        if_missing(head(branch), Closing(branch, schema).refuse() + "\n" + statement_before(branch, schema)),
+        if_missing(head(branch), closing.refuse() + "\n" + statement_before(branch, schema)),
         *(if_missing(revision, "".join(body)) for revision, body in revisions.items()),
+        _only_if(
+            f"EXISTS ({closing.reopened_query()})", closing.refuse() + closing.suspend_partitioning() + closing.close()
+        ),
     ]
     return re.sub(r"[ \t]+\n", "\n", "\n\n".join(["BEGIN;", f"{isolation.READ_COMMITTED};", *steps, "COMMIT;\n"]))
 
@@ -224,6 +228,14 @@ def check_choices(execute: Callable[[str], list[tuple[Any, ...]]], branch: Branc
     """
     for (refusal,) in execute(Closing(branch, schema).refusal_query()):
         raise SchemaError(refusal)
+
+
+def close_if_reopened(execute: Callable[[str], list[tuple[Any, ...]]], branch: Branch, schema: str) -> None:
+    """Close tables that need no revision, if a restore has opened them. See `check_choices` for arguments and error."""
+    closing = Closing(branch, schema)
+    if execute(closing.reopened_query()):
+        check_choices(execute, branch, schema)
+        execute(do_block(closing.suspend_partitioning() + closing.close()))
 
 
 def without_new_access(branch: Branch, schema: str, statements: Sequence[str]) -> list[str]:

@@ -50,6 +50,20 @@ def test_first_installation_is_closed(project, site, has_migrations):
     assert accessible(site, anon) == set()
 
 
+def test_later_migrations_close_the_task_tables_again(project, site):
+    anon = site.role("anon")
+    assumed = api_role(site, "assumed")
+    site.grant_by_default(anon)
+    site.run("migrate", "--keep", assumed)
+    project.manage("migrate")
+    site.db.execute(f"GRANT ALL ON ALL TABLES IN SCHEMA public TO {anon}")  # as a restore does
+    site.run("migrate", "--revoke", assumed)
+
+    project.manage("migrate")
+
+    assert accessible(site, anon) | accessible(site, assumed) == {"effects"}  # the application's table
+
+
 def test_upgrade_waits_for_the_choices(project, site):
     anon = api_role(site, "anon")
     assumed = api_role(site, "assumed")
@@ -72,7 +86,7 @@ def test_writer_keeps_the_task_tables_that_it_has_only_through_default_privilege
     writer = site.role("producer", f"IN ROLE {group}")
     grantee = {"writer": writer, "group": group}.get(grantee, grantee)
     site.db.execute(f"ALTER DEFAULT PRIVILEGES GRANT ALL ON TABLES TO {grantee}")
-    project.manage("migrate", "outbox_consumer", "0002")
+    site.run("migrate")
     site.apply_roles()
     site.db.execute(f"GRANT {site.prefix}_writer TO {writer}")
 

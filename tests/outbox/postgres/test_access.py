@@ -16,6 +16,7 @@ from consumer.operations import doctor as consumer_doctor
 from consumer.settings import ConsumerSettings
 from outbox import doctor
 from outbox.cli import app
+from outbox.doctor.findings import dangerous
 from outbox.postgres.partitions import Partitions
 from outbox.postgres.schema import is_readable
 from outbox.settings import RelaySettings
@@ -83,11 +84,13 @@ def site(empty_database_url: str) -> Iterator[DatabaseWithRoles]:
 
 @pytest.mark.long
 def test_anonymous_role_is_reported_and_revoked(site: DatabaseWithRoles, redis_url: str, prefix: str) -> None:
-    def warnings() -> list[str]:
+    def errors() -> list[str]:
         given: Any = {"database_url": site.url, "redis_url": redis_url, "key_prefix": prefix}
         findings = doctor.examine(RelaySettings(**given))
         findings += consumer_doctor.examine(Consumer("any", topics=["t"]), ConsumerSettings(**given))
-        return [found.what for found in findings if (found.code, found.level) == ("default-privileges", "warning")]
+        reported = [found for found in findings if (found.code, found.level) == ("default-privileges", "error")]
+        assert not any(dangerous(found) for found in reported)
+        return [found.what for found in reported]
 
     anon = site.role("Anon's 100%")
     site.role("authenticator", f'LOGIN NOINHERIT IN ROLE "{anon}"')
@@ -96,10 +99,9 @@ def test_anonymous_role_is_reported_and_revoked(site: DatabaseWithRoles, redis_u
     site.run("migrate")
     for kind in ("TABLES", "SEQUENCES", "FUNCTIONS"):  # as a restore does
         site.db.execute(f'GRANT ALL ON ALL {kind} IN SCHEMA public TO "{anon}"')
-    assert site.reported(anon) == [True, True]
     site.create_partitions(0)
     assert {"outbox", "outbox_0_1000", "outbox_events", "outbox_record", "dead_letters_id_seq"} < site.accessible(anon)
-    assert [anon in what for what in warnings()] == [True, True]
+    assert [anon in what for what in errors()] == [True, True]
     with pytest.raises(psycopg.errors.ObjectNotInPrerequisiteState, match="`outbox roles` with `--keep ROLE`"):
         site.apply_roles()
     site.db.execute("ROLLBACK")
@@ -107,7 +109,7 @@ def test_anonymous_role_is_reported_and_revoked(site: DatabaseWithRoles, redis_u
     assert sum(anon in notice for notice in site.notices) == 2
     site.create_partitions(1000)
     assert site.accessible(anon) == {"orders", "orders_id_seq"}
-    assert (warnings(), site.reported(site.prefix)) == ([], [False, False])
+    assert (errors(), site.reported(site.prefix)) == ([], [False, False])
 
 
 @pytest.mark.long
@@ -134,8 +136,8 @@ def test_grants_that_outlive_their_default_privileges_are_found(site: DatabaseWi
     site.grant_by_default(anon)
     site.db.execute("ALTER DEFAULT PRIVILEGES GRANT SELECT ON TABLES TO PUBLIC")
     site.run("migrate")
-    site.db.execute(f"GRANT ALL ON ALL TABLES IN SCHEMA public TO {anon}")
-    site.db.execute("GRANT SELECT ON ALL TABLES IN SCHEMA public TO PUBLIC")
+    site.db.execute(f"GRANT ALL ON outbox, dead_letters TO {anon}")
+    site.db.execute("GRANT SELECT ON outbox, dead_letters TO PUBLIC")
     assert site.reported("PUBLIC") == [True, True]
     for kind in ("TABLES", "SEQUENCES", "FUNCTIONS"):
         site.db.execute(f"ALTER DEFAULT PRIVILEGES IN SCHEMA public REVOKE ALL ON {kind} FROM {anon}")

@@ -2,6 +2,8 @@
 
 # ruff: noqa: F811 - fixtures are imported; statements are composed of generated role names
 
+import subprocess
+
 import psycopg
 import pytest
 import sqlalchemy
@@ -11,6 +13,7 @@ from alembic.operations import Operations
 from outbox import Event, record
 from outbox.cli import app
 from outbox.doctor.postgres_checks import tables
+from outbox.embedded import postgres_servers
 from outbox.errors import SchemaError, SettingsError
 from outbox.migrate import migrate
 from outbox.postgres import schema
@@ -235,13 +238,37 @@ def test_keep_reopens_a_first_installation_but_widens_no_narrowed_grant(site):
     assert site.accessible(application) == set()
 
 
-@pytest.mark.parametrize("route", [with_command, with_script, in_own_transaction])
+@pytest.mark.parametrize("route", ROUTES)
 def test_migration_without_a_missing_revision_leaves_later_grants(site, route):
     authenticated = api_role(site, "authenticated")
     route(site)
     site.db.execute(f"GRANT INSERT ON outbox TO {authenticated}")
     route(site)
     assert site.accessible(authenticated) == {"outbox"}
+
+
+@pytest.mark.parametrize("route", [with_command, with_script, as_django_does])
+def test_tables_are_closed_again_after_a_restore(site, route, tmp_path):
+    anon = api_role(site, "anon")
+    authenticated = api_role(site, "authenticated")
+    unused = site.role("unused")
+    site.grant_by_default(unused)
+    site.run("migrate", "--keep", authenticated)
+    binaries = postgres_servers()[max(postgres_servers())]
+    subprocess.run([binaries / "pg_dump", "-f", tmp_path / "dump", site.url], check=True)
+    site.db.execute("DROP SCHEMA public CASCADE; CREATE SCHEMA public; GRANT USAGE ON SCHEMA public TO PUBLIC")
+    for role in anon, unused:
+        site.grant_by_default(role)
+    subprocess.run([binaries / "psql", "-f", tmp_path / "dump", site.url], check=True, capture_output=True)
+    assert "outbox" in site.accessible(anon)
+
+    with pytest.raises(REFUSED, match=f"give {anon} access"):
+        route(site)
+    site.db.execute(f"REVOKE {anon} FROM {anon}_login")
+    route(site)
+
+    assert site.accessible(anon) | site.accessible(unused) == set()
+    write_as(site, authenticated)
 
 
 #: Each runs after 0.8.0 is installed. The role `group` has default privileges, and `login` can log in.
