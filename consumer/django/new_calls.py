@@ -6,6 +6,7 @@ from collections.abc import Callable
 from typing import Any, Final
 
 import psycopg
+from django.db import transaction
 from django.db.backends.base.base import BaseDatabaseWrapper
 
 from consumer.django.models import TaskCall
@@ -32,5 +33,10 @@ def insert_call(connection: BaseDatabaseWrapper, call: TaskCall) -> None:
         context["cursor"].cursor = binding_cursor(driver)
         return execute(_INSERT, values, many, context)
 
-    with connection.cursor() as cursor, connection.execute_wrapper(bind_on_server):
+    # As with `save`, an error marks the enclosing block for rollback, so that its on_commit hooks do not run.
+    with (
+        transaction.atomic(connection.alias, savepoint=False),
+        connection.cursor() as cursor,
+        connection.execute_wrapper(bind_on_server),
+    ):
         cursor.execute(_INSERT, values)

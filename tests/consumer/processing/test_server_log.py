@@ -251,3 +251,22 @@ def test_django_observes_the_insert_of_a_call(site, tmp_path, redis_url, prefix)
         """)
         stored = site.execute("SELECT arguments FROM outbox_consumer_taskcall").fetchall()
         assert stored == [('{"args": ["a"], "kwargs": {}}',)]
+
+
+def test_failed_insert_of_a_call_cancels_the_commit_hooks(site, tmp_path, redis_url, prefix):
+    with DjangoProject(tmp_path, site.url, redis_url, prefix) as project:
+        project.module("work", _TASKS)
+        project.manage("migrate")
+        site.refuse("outbox_consumer_taskcall", "true")
+        shown = project.shell("""
+            from django.db import DatabaseError, transaction
+            from shop.work import mail
+
+            with transaction.atomic():
+                transaction.on_commit(lambda: show("committed"))
+                try:
+                    mail.enqueue("a")
+                except DatabaseError:
+                    show("failed")
+        """)
+        assert shown == [["failed"]]
