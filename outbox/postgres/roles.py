@@ -13,7 +13,6 @@ from typing import Any, Final
 import psycopg
 from psycopg import sql
 
-from outbox.errors import SettingsError
 from outbox.postgres import access, isolation, role_scope
 from outbox.postgres.row_security import is_restricted
 from outbox.postgres.schema import COLUMNS, Branch, do_block
@@ -130,8 +129,6 @@ def script(
     check_schema(schema)
     is_prefix_chosen = prefix is not None
     prefix = check_role_prefix(DEFAULT_PREFIX if prefix is None else prefix)
-    if both := set(keep) & set(revoke):
-        raise SettingsError(f"role {min(both)!r} is given to both --keep and --revoke")
     known = table_names(roles)
     lines = [
         f"-- Roles for the {branch} tables in schema {schema}. They cannot log in; grant them to login roles:",
