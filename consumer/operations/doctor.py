@@ -91,6 +91,7 @@ def examine(
                 examination.add(transactions(connection, limits))
                 examination.add(_prepared(connection, settings))
                 examination.add(_search_path(connection, settings, None if hosted else consumer.database))
+                examination.add(check_roles(connection, "consumer", ROLES))
                 findings = tables(connection, "consumer", settings.schema_name, CONSUMING, MAINTENANCE)
                 if has_tables := examination.add(findings):
                     examination.add(_ledger(connection, consumer, settings))
@@ -193,7 +194,6 @@ def _ledger(connection: Connection, consumer: Consumer, settings: ConsumerSettin
     )
     yield check_partition_privileges(connection, ledger.schema, "processed_messages")
     yield from check_grants(connection, "consumer", ledger.schema, ROLES)
-    yield from check_roles(connection, "consumer", ROLES)
     yield from check_publications(connection, ledger.schema, "processed_messages")
     with read_only_transaction(connection):
         ahead = ledger.partitions.seconds_ahead(connection)

@@ -77,10 +77,10 @@ def _check_database(
         return
     examination.add(transactions(connection, limits, settings.schema_name))
     examination.add(check_search_path(connection, "outbox", is_schema_set=has_schema(settings)))
+    examination.add(check_roles(connection, "outbox", ROLES))
     if not examination.add(tables(connection, "outbox", settings.schema_name, PUBLISHING, ROLES["relay"].privileges)):
         return
     examination.add(check_grants(connection, "outbox", settings.schema_name, ROLES))
-    examination.add(check_roles(connection, "outbox", ROLES))
     examination.add(check_publications(connection, settings.schema_name, "outbox"))
     examination.add(check_outbox(connection, store, settings, known))
     examination.add(check_recorded_tables(connection, store, router, known.outbox))

@@ -10,7 +10,10 @@ import sqlalchemy
 from alembic.migration import MigrationContext
 from alembic.operations import Operations
 
-from outbox import Event, record
+from consumer import Consumer
+from consumer.operations import doctor as consumer_doctor
+from consumer.settings import ConsumerSettings
+from outbox import Event, doctor, record
 from outbox.cli import app
 from outbox.doctor.postgres_checks import tables
 from outbox.embedded import postgres_servers
@@ -20,6 +23,7 @@ from outbox.postgres import schema
 from outbox.postgres.caller_migration import upgrade_step
 from outbox.postgres.closing import Choices
 from outbox.postgres.partitions import Partitions
+from outbox.settings import RelaySettings
 from tests.outbox.postgres.test_access import site  # noqa: F401 - a fixture
 from tests.outbox.recorded_tables.test_snapshot_privileges import PATIENTS, RECORD_PATIENTS, rows_from_reader
 from tests.support import cached_cli
@@ -219,6 +223,18 @@ def test_doctor_lists_the_roles_before_the_upgrade(site):
         assert found["default-privileges"].level == "error"
         assert anon in found["default-privileges"].what
         assert f"`{branch} migrate` with `--keep ROLE`" in found["default-privileges"].do
+
+
+def test_doctors_check_the_generated_roles_before_the_upgrade(site, redis_url, prefix):
+    install_0_8_0(site)
+    monitor = site.role("monitor", "IN ROLE pg_read_all_stats")
+    site.role("operator")
+    site.db.execute(f"GRANT SELECT ON outbox TO {monitor}")
+    given = {"database_url": site.url, "redis_url": redis_url, "key_prefix": prefix}
+    of_relay = doctor.examine(RelaySettings(**given))
+    of_consumer = consumer_doctor.examine(Consumer("any", topics=["t"]), ConsumerSettings(**given))
+    for findings in of_relay, of_consumer:
+        assert {"schema-revision", "roles-statistics"} <= {found.code for found in findings if found.level != "ok"}
 
 
 def test_keep_reopens_a_first_installation_but_widens_no_narrowed_grant(site):
