@@ -155,7 +155,7 @@ def _consumer_status(snapshot: StatusSnapshot | None, name: str) -> ConsumerStat
 
 
 def _reuses(consumer: ConsumerStatus) -> list[tuple[Finding, list[str]]]:
-    """Return the warnings about reused versions, with their keys. These leave no waiting event or dead letter."""
+    """Return the problems about reused versions, with their keys. These leave no waiting event or dead letter."""
     keys = [reuse.keys for reuse in consumer.reused_versions]
     return list(zip(reuse_problems(consumer), keys, strict=True))
 

@@ -13,7 +13,6 @@ from outbox.doctor import Finding, warning
 from outbox.envelope import is_queue
 from outbox.text.counts import format_count
 from outbox.transport import queue_of
-from outbox.transport.reports import LOST, LOST_APPLIED
 
 #: The doctor's codes for conditions that a snapshot also shows. Its findings are up to a minute older.
 _IN_SNAPSHOT: Final = frozenset({*BY_HARM, "database-unavailable", "group-silent"})
@@ -29,7 +28,7 @@ _JOB_STATUSES: Final = {
     "jobs-orphaned": "running",
     "group-behind": "ready",
 }
-#: Replacements for the remedies that name a command whose work the linked page does, by code or ``CODE:LEVEL``.
+#: Replacements for the remedies that name a command whose work the linked page does, by code.
 _REMEDIES: Final = {
     "consumer-failing": "Fix the cause of the errors. The retries continue automatically.",
     "consumer-retrying": "The retries continue automatically.",
@@ -38,9 +37,8 @@ _REMEDIES: Final = {
     "events-parked": "They wait for a handler, whose module may not be imported; for an earlier version; or for "
     "earlier events of their key.",
     "operator-pause": "It runs nothing until you resume it.",
-    "events-lost:error": "Run `consumer reconcile --repair`. Undo the events' effects or repeat the changes in the "
-    "producer, then discard their dead letters.",
-    "events-lost:warning": "Repeat the changes in the producer if they are needed, then discard the dead letters.",
+    "events-lost": "If the events were applied, run `consumer reconcile --repair`, and undo their effects or repeat "
+    "the changes in the producer. Otherwise repeat the changes if they are needed. Then discard the dead letters.",
     "oldest-transaction": "The doctor identifies it.",
 }
 
@@ -63,7 +61,7 @@ def remedy(problem: Finding, snapshot: StatusSnapshot | None) -> str:
     consumers = snapshot.found.status.consumers if snapshot else ()
     if problem.consumer and not any(each.name == problem.consumer and each.is_local for each in consumers):
         return problem.do
-    return _REMEDIES.get(f"{problem.code}:{problem.level}") or _REMEDIES.get(problem.code, problem.do)
+    return _REMEDIES.get(problem.code, problem.do)
 
 
 def links(problem: Finding) -> dict[str, str]:
@@ -84,8 +82,7 @@ def _subject_links(problem: Finding) -> dict[str, str]:
             for queue in queues
         }
     if code in ("dead-letters", "events-lost") and name:
-        reason = None if code == "dead-letters" else LOST_APPLIED if problem.level == "error" else LOST
-        return {f"Dead letters of {name}": url_for("dead.list_dead_letters", name=name, reason=reason)}
+        return {f"Dead letters of {name}": url_for("dead.list_dead_letters", name=name)}
     if name:
         return {f"Consumer {name}": url_for("consumers.consumer", name=name)}
     if problem.topics:

@@ -24,7 +24,7 @@ from outbox.diagnostics.models import QueueBacklog
 from outbox.diagnostics.rates import StatusSnapshot
 from outbox.doctor import Finding, error, warning
 from outbox.operations import FailureCounts, Overview, Status, StreamStatus
-from outbox.transport.reports import LOST_APPLIED, ConsumerStatus, FailureSummary
+from outbox.transport.reports import LOST, LOST_APPLIED, ConsumerStatus, FailureSummary
 from tests.consumer.dashboard.example import group
 from tests.support.browser import browser as browser
 from tests.support.browser import open_page, serve
@@ -96,6 +96,12 @@ def test_data_loss_and_stopped_consumers_precede_their_symptoms() -> None:
     full = replace(stream("payments", "wallet"), paused="length")
     codes = [each.code for each in problems(overview(replace(HEALTHY, consumers=[paused, lost], streams=[full])))]
     assert codes == ["events-lost", "operator-pause", "stream-paused", "consumer-failing", "dead-letters"]
+
+
+def test_lost_events_that_were_not_applied_are_not_hidden_by_their_link() -> None:
+    lost = ConsumerStatus("audit", [], [FailureSummary("payments", "dead", LOST, 1, 5)])
+    markup = problem_list(dashboard(replace(HEALTHY, consumers=[lost])).get("/").text)
+    assert targets(markup)[0] == "/dead/audit/"
 
 
 def test_every_problem_code_has_a_rank() -> None:
