@@ -87,6 +87,7 @@ def metadata(schema: str = "public") -> MetaData:
         ),
         Column("skipped", INT8MULTIRANGE, doc="for `Order.NEXT`, the versions that an operator skipped"),
         Column("reused_at", time, doc="when a reuse that left no dead letter was recorded; a later event clears it"),
+        Column("reused_version", BigInteger, doc="the version of the event that was recorded at `reused_at`"),
         PrimaryKeyConstraint("consumer", "topic", "type", "key"),
         Index("entity_versions_reused", "consumer", "reused_at", postgresql_where="reused_at IS NOT NULL"),
         info={"doc": "The highest applied version of each key, for ordered handlers."},

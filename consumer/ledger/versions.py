@@ -284,17 +284,22 @@ class Versions(ConsumerQueries):
         parameters = {"consumer": self.consumer, **entity._asdict(), "version": version}
         return bool(self._run(connection, statement, parameters).fetchall())
 
-    def mark_reused(self, connection: Connection, latest: Mapping[Entity, Origin]) -> None:
+    def mark_reused(self, connection: Connection, latest: Mapping[Entity, StoredVersion]) -> None:
         """Make the status report locked entities, until an event after their `latest` one is applied."""
         statement = """
-            INSERT INTO {entity_versions} AS v (consumer, topic, type, key, reused_at)
-            SELECT %(consumer)s, topic, type, key, to_timestamp(microseconds / 1e6::float8)
-            FROM unnest(%(topics)s::text[], %(types)s::text[], %(keys)s::text[], %(microseconds)s::bigint[])
-                AS batch (topic, type, key, microseconds)
-            ON CONFLICT (consumer, topic, type, key) DO UPDATE SET reused_at = greatest(v.reused_at, excluded.reused_at)
+            INSERT INTO {entity_versions} AS v (consumer, topic, type, key, reused_at, reused_version)
+            SELECT %(consumer)s, topic, type, key, to_timestamp(microseconds / 1e6::float8), version
+            FROM unnest(
+                %(topics)s::text[], %(types)s::text[], %(keys)s::text[],
+                %(microseconds)s::bigint[], %(versions)s::bigint[]
+            ) AS batch (topic, type, key, microseconds, version)
+            ON CONFLICT (consumer, topic, type, key) DO UPDATE
+            SET reused_at = excluded.reused_at, reused_version = excluded.reused_version
+            WHERE v.reused_at IS NULL OR v.reused_at <= excluded.reused_at
         """
         parameters = self._batch_parameters(latest)
-        parameters["microseconds"] = [origin.microseconds for origin in latest.values()]
+        parameters["microseconds"] = [event.origin.microseconds for event in latest.values()]
+        parameters["versions"] = [event.version for event in latest.values()]
         self._run(connection, statement, parameters)
 
     def _run_for_keys(

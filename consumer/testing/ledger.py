@@ -66,7 +66,7 @@ class MemoryVersions:
     def was_skipped(self, _: object, _entity: Entity, _version: int) -> bool:
         return False  # a rehearsal has no operator
 
-    def mark_reused(self, _: object, _latest: Mapping[Entity, Origin]) -> None:
+    def mark_reused(self, _: object, _latest: Mapping[Entity, StoredVersion]) -> None:
         """Do nothing: a rehearsal has no status, and the reuse is logged."""
 
 

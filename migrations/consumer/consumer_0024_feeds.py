@@ -1,4 +1,7 @@
-"""Store which outbox feeds each topic, so that a worker with another environment's Redis applies nothing."""
+"""Store which outbox feeds each topic, so that a worker with another environment's Redis applies nothing.
+
+Also store the version of a reuse, so that the status can tell outdated state from a version that was sent again.
+"""
 
 from alembic import op
 
@@ -13,7 +16,9 @@ def upgrade(schema: str) -> None:
     op.execute(
         f"ALTER TABLE {schema}.consumer_outboxes ADD COLUMN identities text[], ADD COLUMN refused_at timestamptz"
     )
+    op.execute(f"ALTER TABLE {schema}.entity_versions ADD COLUMN reused_version bigint")
 
 
 def downgrade(schema: str) -> None:
+    op.execute(f"ALTER TABLE {schema}.entity_versions DROP COLUMN reused_version")
     op.execute(f"ALTER TABLE {schema}.consumer_outboxes DROP COLUMN identities, DROP COLUMN refused_at")

@@ -245,6 +245,7 @@ CREATE TABLE entity_versions (
     first_version bigint,                -- for Order.NEXT, the version since which all were applied or skipped
     skipped       int8multirange,        -- for Order.NEXT, the versions that an operator skipped
     reused_at     timestamptz,           -- when a reuse that left no dead letter was recorded; a later event clears it
+    reused_version bigint,               -- the version of the event that was recorded at reused_at
     CONSTRAINT entity_versions_pkey PRIMARY KEY (consumer, topic, type, key)
 );
 

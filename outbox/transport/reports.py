@@ -103,11 +103,14 @@ class ReuseSummary:
     Attributes:
         count: At most `SUMMARY_ROWS` per consumer.
         keys: The first `SUMMARY_KEYS` of them.
+        is_outdated: Each key's last recorded event has a lower version than the one that set its state. Otherwise the
+            producer may have sent the same state again. False for a reuse that a worker of 0.8.0 found.
     """
 
     topic: str
     count: int
     keys: list[str]
+    is_outdated: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -466,7 +469,9 @@ def _parse(name: str, value: bytes, now: int) -> ConsumerStatus:
         for each in report.get("gaps", ())
     ]
     reused_versions = [
-        ReuseSummary(str(each["topic"]), int(each["count"]), list(map(str, each["keys"])))
+        ReuseSummary(
+            str(each["topic"]), int(each["count"]), list(map(str, each["keys"])), bool(each.get("is_outdated"))
+        )
         for each in report.get("reused_versions", ())
     ]
     topics = list(map(str, report["topics"]))

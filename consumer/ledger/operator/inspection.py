@@ -148,11 +148,17 @@ def records_reuse(connection: Connection[Any], schema: str) -> bool:
 
 def summarize_reuse(connection: Connection[Any], schema: str, consumer: str) -> list[ReuseSummary]:
     """Summarize a consumer's keys with reused versions. Reads at most `SUMMARY_ROWS` of entity_versions_reused."""
+    # The status also reads a schema that has not been migrated yet, and so lacks reused_version.
     query = sql.SQL("""
-        SELECT topic, count(DISTINCT key), (array_agg(DISTINCT key))[:%(keys)s] FROM (
-            SELECT topic, key FROM {} WHERE consumer = %(consumer)s AND reused_at IS NOT NULL
+        WITH reused AS (
+            SELECT * FROM {} WHERE consumer = %(consumer)s AND reused_at IS NOT NULL
             ORDER BY reused_at DESC LIMIT %(rows)s
-        ) AS reused GROUP BY topic ORDER BY topic
+        ), keys AS (
+            SELECT topic, key, bool_or((to_jsonb(reused) ->> 'reused_version')::bigint < version) IS TRUE AS is_outdated
+            FROM reused GROUP BY topic, key
+        )
+        SELECT topic, count(*), (array_agg(key ORDER BY key))[:%(keys)s], is_outdated
+        FROM keys GROUP BY topic, is_outdated ORDER BY topic, is_outdated DESC
     """).format(sql.Identifier(schema, "entity_versions"))
     parameters = {"consumer": consumer, "rows": SUMMARY_ROWS, "keys": SUMMARY_KEYS}
     with Cursor(connection, row_factory=tuple_row) as cursor:  # see `summarize_failures`

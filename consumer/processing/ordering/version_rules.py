@@ -79,7 +79,7 @@ class VersionRules:
     ) -> dict[Item, Outcome]:
         """Admit at most the newest item of each entity."""
         reached: dict[Entity, StoredVersion] = {}
-        reused: dict[Entity, Origin] = {}
+        reused: dict[Entity, StoredVersion] = {}
         outcomes = {}
         for item in sorted(items, key=lambda item: -item.version):
             assert item.entity is not None
@@ -91,7 +91,8 @@ class VersionRules:
             item.conflict = None
             if current and _contradicts(version, origin, current):
                 item.conflict = current
-                reused[item.entity] = max(origin, current.origin, reused.get(item.entity, origin))
+                conflicting = (StoredVersion(version, origin), current, reused.get(item.entity, current))
+                reused[item.entity] = max(conflicting, key=lambda event: event.origin)
             if current is None or current.version < version:
                 outcomes[item] = APPLIED
                 for scope in item.version_scopes:
@@ -142,7 +143,7 @@ class VersionRules:
         if self._ledger.versions.was_skipped(raw, entity, item.version):
             if contradicts:
                 item.conflict = current
-                self._ledger.versions.mark_reused(raw, {entity: item.origin})
+                self._ledger.versions.mark_reused(raw, {entity: StoredVersion(item.version, item.origin)})
             return STALE
         if not (contradicts or self._was_used_by_another(raw, item, current)):
             return STALE

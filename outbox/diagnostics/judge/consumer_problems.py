@@ -136,9 +136,11 @@ def reuse_problems(consumer: ConsumerStatus) -> Iterator[Finding]:
         keys = ", ".join(map(repr, reuse.keys))
         if count > len(reuse.keys):
             keys += ", …"
-        yield error(
+        report = error if reuse.is_outdated else warning
+        state = "lacks the last recorded state of" if reuse.is_outdated else "may have outdated state for"
+        yield report(
             "version-reused",
-            f"consumer {consumer.name} may have outdated state for {format_count(count, 'key')} of topic "
+            f"consumer {consumer.name} {state} {format_count(count, 'key')} of topic "
             f"{reuse.topic}, whose versions were reused: {keys}",
             "Make the producer keep increasing a key's version, even after a deletion. Then record each key's state "
             "with a version above all its earlier ones, which ends this report.",

@@ -50,7 +50,7 @@ BY_HARM: Final = (
     *("consumer-failing", "dead-letters", "version-reused", "events-parked", "schedule-blocked", "consumer-retrying"),
     # Delays.
     *("backlog-old:warning", "group-missing", "jobs-orphaned", "consumer-gap:warning", "group-behind"),
-    *("schedule-overdue:warning", "events-parked:warning", "copy-unsynced:warning"),
+    *("schedule-overdue:warning", "version-reused:warning", "events-parked:warning", "copy-unsynced:warning"),
     # Advice.
     "name-shared",
     *("topic-unknown", "topic-unread", "outbox-absent", "oldest-transaction", "cleanup-delayed", "doctor:warning"),

@@ -455,7 +455,8 @@ CASES = {
         "discarded according to its tables": (producer(ledger=tables(), consumer={"failures": failures("dead")}), None),
     },
     "version-reused": {
-        "in our topic": (reporting(reused_versions=[ReuseSummary(TOPIC, 1, ["tea"])]), "error"),
+        "a lower version": (reporting(reused_versions=[ReuseSummary(TOPIC, 1, ["tea"], is_outdated=True)]), "error"),
+        "the same version": (reporting(reused_versions=[ReuseSummary(TOPIC, 1, ["tea"])]), "warning"),
         "in a third topic": (
             reporting(topics=[TOPIC, "products"], reused_versions=[ReuseSummary("products", 1, ["tea"])]),
             None,

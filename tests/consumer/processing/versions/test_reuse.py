@@ -120,6 +120,31 @@ def test_latest_logs_counts_and_shows_a_reuse_until_a_later_event_is_applied(cat
     assert problems() == []
 
 
+@pytest.mark.long
+@pytest.mark.parametrize("options", [SHARED, PER_TYPE], ids=["shared", "per_type"])
+@pytest.mark.parametrize("is_batch", [False, True])
+def test_only_a_key_whose_last_event_has_a_lower_version_is_outdated(catalog, options, is_batch):
+    catalog.deploy(options, batch=is_batch)
+    for name, versions in {"resent": (1, 2, 2), "recreated": (1, 2, 1)}.items():
+        for order in itertools.permutations(range(3)):
+            key = f"{name} {order}"
+            history = [change(version, key=key, clock_error=10 * age) for age, version in enumerate(versions, -3)]
+            catalog.processor.process([history[position] for position in order])
+    summaries = reuse_summaries(catalog.database.connection, "public")["ledger"]
+    found = [(each.is_outdated, each.count, {key.split()[0] for key in each.keys}) for each in summaries]
+    assert found == [(True, 6, {"recreated"}), (False, 6, {"resent"})]
+
+
+def test_reuse_in_the_schema_of_the_last_release_is_not_known_to_be_outdated(catalog):
+    catalog.deploy(SHARED)
+    catalog.deliver(*life(1, 2, 1))
+    connection = catalog.database.connection
+    with connection.transaction(force_rollback=True):
+        connection.execute("ALTER TABLE entity_versions DROP COLUMN reused_version")
+        [summary] = reuse_summaries(connection, "public")["ledger"]
+    assert (summary.keys, summary.is_outdated) == (["lamp"], False)
+
+
 def test_status_reads_tables_that_are_not_migrated_yet(database):
     with database.connection.transaction(force_rollback=True):
         database.connection.execute("ALTER TABLE entity_versions DROP COLUMN reused_at")
