@@ -78,7 +78,7 @@ class Parts:
         self.copies = self._create_copies(context)
         self.limits = FailureLimits(context, poller, StatusReporter(context, self.outboxes, self.copies))
         self.feeds = FeedGuard(context, self.subscription)
-        self.lost_events = LostEventTracker(context, self.subscription, self.feeds)
+        self.lost_events = LostEventTracker(context, self.subscription, self.feeds, self.limits.report_soon)
         self.before_read = Scheduler()
         self.fetcher = Fetcher(
             context,

@@ -79,6 +79,11 @@ class FailureLimits:
         self._poller.poll_soon()
         self._timer.trigger(seconds)
 
+    def report_soon(self) -> None:
+        """Write the status report before the next fetch."""
+        self._reporter.expire()
+        self.check_within(0)
+
     def is_paused_by_operator(self, *, in_transaction: bool = False) -> bool:
         """Return whether an operator has paused the consumer. Runs the worker's poll, if that is due.
 

@@ -41,6 +41,10 @@ class StatusReporter:
         self._denial_log = Throttle()
         self._state: tuple[str | None, dict[str, str], bool, str | None] = (None, {}, False, None)
 
+    def expire(self) -> None:
+        """Make the next report due."""
+        self._timer.trigger()
+
     def report(self, paused: str | None, paused_topics: dict[str, str], failing: bool, pause: Pause | None) -> None:
         """Write a report if one is due, or if the consumer has paused, resumed, started failing or recovered.
 

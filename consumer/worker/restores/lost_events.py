@@ -16,7 +16,7 @@ from __future__ import annotations
 import time
 import uuid
 from collections import Counter
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 
 from consumer.handlers.options import DAY_SECONDS
@@ -53,8 +53,11 @@ _ERRORS = {
 class LostEventTracker:
     """Follows the lists of one worker's streams. Does nothing for queues, or on a transport without the lists."""
 
-    def __init__(self, context: WorkerContext, subscription: Subscription, feeds: FeedGuard) -> None:
+    def __init__(
+        self, context: WorkerContext, subscription: Subscription, feeds: FeedGuard, report_soon: Callable[[], None]
+    ) -> None:
         self._feeds = feeds
+        self._report_soon = report_soon
         self._consumer = context.consumer
         self._gateway = context.gateway
         self._ledger = context.gateway.ledger
@@ -139,7 +142,7 @@ class LostEventTracker:
             )
 
     def _record(self, lists: LostEntries, stream: str, page: Sequence[LostEntry]) -> None:
-        self._pace.wake()  # so that the dead letters are reported promptly
+        self._pace.wake()
         first = lists.first_receipt(stream)
         with self._transaction() as connection:
             entries = self._queries.unrecorded(connection, [each.entry for each in page])
@@ -147,6 +150,7 @@ class LostEventTracker:
         self._cursors[stream] = page[-1].listed
         self._listed_ms.update((each.entry.fields.get(b"id", b""), _milliseconds(each.listed)) for each in page)
         if letters:
+            self._report_soon()
             _log.error(
                 "consumer %s received %d events of stream %s that the outbox's database has since lost, and had "
                 "applied %d of them. Review them with: consumer dead list %s",

@@ -208,7 +208,19 @@ def test_resting_worker_reports_a_lost_event_within_five_seconds(failover, redis
     failover.fail_over()
     run(5, worker)
     assert failover.letters() == [(lost, "lost_applied")]
-    run(5, worker)  # finding it ended the rest, so the report does not take 25 seconds
+    worker.run_once()  # the clock stands still, so no regular report is due
+    assert ("error", "events-lost") in [problem[:2] for problem in failover.problems()]
+
+
+@pytest.mark.long
+def test_busy_worker_reports_a_lost_event_at_once(failover):
+    worker, _ = begin(failover, Order.LATEST)
+    failover.publish(Order.LATEST, 2)
+    failover.run(worker)
+    failover.fail_over()
+    failover.publish(Order.LATEST, 1, key="B")
+    for _ in range(4):  # the clock stands still, so no regular report is due
+        worker.run_once()
     assert ("error", "events-lost") in [problem[:2] for problem in failover.problems()]
 
 
