@@ -356,21 +356,27 @@ class RowCleanup(ConsumerQueries):
         return self._run(connection, statement, (before, limit)).rowcount
 
     def _delete_processed(self, connection: Connection, before: datetime, limit: int) -> int:
+        # A plain DELETE would find nothing in a partition that row-level security hides, instead of failing.
         statement = """
-            DELETE FROM {partition} WHERE {scope} AND ctid = ANY (ARRAY(
-                SELECT ctid FROM {partition} p WHERE processed_at < %s AND outcome NOT IN ('waiting', 'cancelled')
-                AND {scope}
-                AND NOT EXISTS (
-                    SELECT FROM {message_failures} f WHERE f.consumer = p.consumer AND f.event_id = p.event_id)
-                AND NOT EXISTS (
-                    SELECT FROM {dead_letters} d
-                    WHERE d.consumer = p.consumer AND d.event_id = p.event_id AND p.outcome <> 'dead')
-                LIMIT %s FOR UPDATE SKIP LOCKED))
+            WITH deleted AS (
+                DELETE FROM {partition} WHERE {scope} AND ctid = ANY (ARRAY(
+                    SELECT ctid FROM {partition} p WHERE processed_at < %s AND outcome NOT IN ('waiting', 'cancelled')
+                    AND {scope}
+                    AND NOT EXISTS (
+                        SELECT FROM {message_failures} f WHERE f.consumer = p.consumer AND f.event_id = p.event_id)
+                    AND NOT EXISTS (
+                        SELECT FROM {dead_letters} d
+                        WHERE d.consumer = p.consumer AND d.event_id = p.event_id AND p.outcome <> 'dead')
+                    LIMIT %s FOR UPDATE SKIP LOCKED))
+                RETURNING 1
+            )
+            SELECT count(*) FROM deleted
         """
         deleted = 0
         for table, scope in self._scopes(connection, before):
             query = qualify_with_partition(self.schema, statement.replace("{scope}", scope.as_string(None)), table)
-            deleted += execute(connection, query, (before, limit - deleted)).rowcount
+            [(count,)] = execute(connection, query, (before, limit - deleted))
+            deleted += count
         return deleted
 
     def _scopes(self, connection: Connection, before: datetime) -> Iterator[tuple[sql.Identifier, sql.Composable]]:

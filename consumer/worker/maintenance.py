@@ -194,7 +194,11 @@ class Maintenance:
             if days is not None:
                 letters = self._ledger.cleanup.delete_dead_letters(raw, before, days, _PURGE_DEAD_LETTERS)
         except psycopg.errors.InsufficientPrivilege as error:
-            _log.debug("cannot purge expired ledger rows: %s", error)
+            _log.warning(
+                "cannot remove expired ledger rows; run `consumer doctor`: %s",
+                one_line(error),
+                extra={"action": "retention_denied"},
+            )
             return False
         if partition or rows or letters:
             _log.info(

@@ -94,6 +94,20 @@ def consumer_of(site, order=Order.ANY, *, is_joined=False):
     return consumer
 
 
+@pytest.mark.core
+def test_relay_publishes_the_events_that_were_hidden_from_it(site):
+    relay = site.relay(database_url=site.url)
+    ids = site.write(2)
+    drain(relay)
+    site.secure("outbox", policy="USING (key = 'A')")
+    ids += site.write(2, key="B") + site.write(2)
+    with suppress(psycopg.OperationalError):
+        drain(relay)
+    site.open("outbox")
+    drain(relay)
+    assert site.ids() == ids
+
+
 @pytest.mark.parametrize("policy", ["", "USING (key = 'A')", "TO pg_monitor USING (true)"])
 def test_relay_skips_no_event_that_is_hidden_while_it_runs(site, policy):
     relay = site.relay(database_url=site.url)
@@ -258,6 +272,17 @@ def test_retention_keeps_a_partition_whose_rows_are_hidden(site, caplog):
     drain(site.relay(database_url=site.url))
     assert f"{HIDDEN} {partition} " in caplog.text
     assert site.ids() == site.outbox() == ids
+
+
+def test_worker_warns_that_a_hidden_partition_stops_its_retention(site, caplog):
+    site.secure("processed_messages_default")
+    ids = site.write(2)
+    drain(site.relay())
+    site.redis.hset(f"{site.key()}:relay", "oldest", 1)  # nothing is purged until a relay has stated this
+    with site.worker(consumer_of(site)) as worker:
+        site.apply(worker, ids)
+    [record] = [each for each in caplog.records if getattr(each, "action", "") == "retention_denied"]
+    assert f"{HIDDEN} processed_messages_default " in record.getMessage()
 
 
 def test_handler_keeps_its_own_row_security(site):
