@@ -33,12 +33,13 @@ from consumer.processing.joined.savepoints import Savepoints, Work
 from consumer.processing.joined.transactions import JoinedTransactions
 from consumer.processing.own.transactions import OwnTransactions
 from consumer.settings import ConsumerSettings
-from consumer.worker import Worker
+from consumer.worker import Worker, feeds
 from consumer.worker.deliveries import FETCHED, RUNNING, Deliveries, claimed
 from consumer.worker.key_order.lanes import LaneOwnership
 from consumer.worker.key_order.sequencer import Sequencer
 from consumer.worker.restores.checkpoints import Checkpointer
 from consumer.worker.restores.takeover import Comparison
+from outbox.postgres import row_security
 from outbox.relay import Relay, loop, sealer
 from outbox.relay.epochs import EpochTracker
 from outbox.relay.publisher import Publisher
@@ -352,6 +353,16 @@ def ignores_lease() -> None:
     _patch(succession, "classify", lambda *_: None)
 
 
+def ignores_row_security() -> None:
+    """Run statements although row-level security can hide rows from them."""
+    _patch(row_security, "_with_guard", lambda statement: statement)
+
+
+def ignores_stream_owners() -> None:
+    """Apply the events of any outbox."""
+    _patch(feeds, "refused_feeds", lambda *_: [])
+
+
 def ignores_deletions() -> None:
     """Do not republish entries that another client deleted."""
     _patch(CatchUp, "replace_missing", lambda *_: None)
@@ -396,6 +407,7 @@ RELAYS = {
     "ignores-markers": ignores_markers,
     "ignores-epochs": ignores_epochs,
     "ignores-lease": ignores_lease,
+    "ignores-row-security": ignores_row_security,
     "ignores-open-writers": ignores_open_writers,
 }
 CONSUMERS = {
@@ -421,6 +433,7 @@ CONSUMERS = {
     "ignores-key-backlog": ignores_key_backlog,
     "ignores-pending-entries": ignores_pending_entries,
     "ignores-lane-owners": ignores_lane_owners,
+    "ignores-stream-owners": ignores_stream_owners,
     "ignores-entry-versions": ignores_entry_versions,
     "ignores-stored-position": ignores_stored_position,
 }

@@ -118,6 +118,12 @@ GUARDS = {
         "test_standby_reads_nothing_until_the_lease_expires",
         "not any(run_steps(standby",
     ),
+    "ignores-row-security": Guard(
+        "faults/test_row_security.py", "test_relay_publishes_the_events_that_were_hidden_from_it", "site.ids() == ids"
+    ),
+    "ignores-stream-owners": Guard(
+        "consumer/worker/test_feeds.py", "test_stream_that_appears_after_the_start_is_refused", "effects() =="
+    ),
     "ignores-open-writers": Guard(
         _COPIES, "test_snapshot_includes_a_transaction_that_was_open_at_its_floor", "assert not services.differing()"
     ),

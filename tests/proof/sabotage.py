@@ -93,6 +93,8 @@ SABOTAGES = {
     "ignores-key-backlog": Sabotage("the key backlog check"),
     "ignores-pending-entries": Sabotage("taking over earlier pending entries first"),
     "ignores-lane-owners": Sabotage("lane ownership"),
+    "ignores-row-security": Sabotage("the guard against hidden rows"),
+    "ignores-stream-owners": Sabotage("the refusal of another outbox"),
     "ignores-open-writers": Sabotage("a snapshot's wait for the table's writers"),
     "ignores-entry-versions": Sabotage("the versions in a snapshot"),
     "ignores-stored-position": Sabotage("the check of a resync's stored position"),

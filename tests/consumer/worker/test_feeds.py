@@ -104,7 +104,9 @@ def test_worker_with_another_environments_redis_applies_nothing(shards, staging,
     staging.apply(staging.worker())  # its events are still there
 
 
-@pytest.mark.parametrize("options", [{}, {"concurrency": 4}, {"order": Order.KEY}])
+@pytest.mark.parametrize(
+    "options", [pytest.param({}, marks=pytest.mark.core), {"concurrency": 4}, {"order": Order.KEY}]
+)
 def test_stream_that_appears_after_the_start_is_refused(shards, staging, options):
     feed(shards)
     stray = shards.worker(key_prefix=staging.prefix, **options)
@@ -114,6 +116,7 @@ def test_stream_that_appears_after_the_start_is_refused(shards, staging, options
     with pytest.raises(OutboxRefused):
         for _ in range(3):  # the clock stands still, so no periodic check is due
             stray.run_once()
+            assert shards.own.effects() == sorted(shards.ids)
     assert shards.own.effects() == sorted(shards.ids)
 
 
