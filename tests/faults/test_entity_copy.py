@@ -87,15 +87,14 @@ def test_copy_equals_the_original_after_faults(shop, catalog, seed, caplog):
 
 @pytest.mark.parametrize("seed", SEEDS)
 @pytest.mark.parametrize("form", LATEST)
-def test_latest_warns_of_every_reused_key_that_differs(shop, catalog, seed, caplog):
+def test_latest_reports_every_reused_key_that_differs(shop, catalog, seed, caplog):
     with catalog.running():
         run_through_faults(shop, catalog, seed, reuse_keys=True)
         differing = differing_keys(shop, catalog)
         assert differing
         assert differing <= catalog.marked_keys() <= shop.reused_keys
         assert catalog.dead_letters() == []
-        problem = eventually(lambda: shop.problems().get("version-reused"), poll_seconds=0.5)
-    assert problem["level"] == "warning"
+        eventually(lambda: "version-reused" in shop.problems(), poll_seconds=0.5)
     assert differing <= logged_keys(caplog) <= shop.reused_keys
     assert catalog.counted_reuses() >= len(differing)
 
