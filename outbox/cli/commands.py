@@ -85,7 +85,9 @@ RolePrefix = Annotated[
 KeepRoles = Annotated[
     list[str] | None,
     typer.Option(
-        "--keep", metavar="ROLE", help="Keep or restore this role's access from default privileges, permanently."
+        "--keep",
+        metavar="ROLE",
+        help="Keep or restore this role's access from default privileges. Later migrations remember the choice.",
     ),
 ]
 RevokeRoles = Annotated[

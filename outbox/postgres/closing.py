@@ -59,7 +59,8 @@ _REVOKE: Final = """
                     current_user, item.role, item.foreign_object);
             END IF;
             EXECUTE item.revokes;
-            RAISE WARNING 'revoked the access of role % to the % tables', item.role, {branch};
+            RAISE WARNING 'revoked the access of role % to the % tables; if your application needs it, pass --keep %',
+                item.role, {branch}, item.role;
         END LOOP;
     END;"""
 

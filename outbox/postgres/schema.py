@@ -113,7 +113,7 @@ def upgrade(
             _upgrade(config, f"{branch}@head")
         if not config.attributes["is_finished"]:
             return False
-        for warning in warnings:  # now that they are committed
+        for warning in dict.fromkeys(warnings):  # now that they are committed; a choice is applied twice
             _log.warning("%s", warning, extra={"action": "migrate"})
         return True
 

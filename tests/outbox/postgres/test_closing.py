@@ -237,6 +237,12 @@ def test_doctors_check_the_generated_roles_before_the_upgrade(site, redis_url, p
         assert {"schema-revision", "roles-statistics"} <= {found.code for found in findings if found.level != "ok"}
 
 
+def test_first_installation_says_how_to_keep_a_role(site, caplog):
+    application = api_role(site, "application")
+    with_command(site)
+    assert caplog.text.count(f"--keep {application}") == len(BRANCHES)
+
+
 def test_keep_reopens_a_first_installation_but_widens_no_narrowed_grant(site):
     application = api_role(site, "application")
     narrowed = api_role(site, "narrowed")
