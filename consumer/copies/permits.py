@@ -13,7 +13,7 @@ from consumer.copies.phases import Resync
 from outbox.transport.redis.outboxes import Recording
 
 WriteRefusal = Literal["other_redis", "other_source"]
-DeleteRefusal = Literal["shared_table", "several_outboxes", "list_lost", "deploying", "not_asked", "other_epoch"]
+DeleteRefusal = Literal["shared_table", "several_outboxes", "list_lost", "deploying", "not_asked", "restored"]
 
 
 def refusal_to_write(*, is_workers_redis: bool = True, source: str = "", sender: str = "") -> WriteRefusal | None:
@@ -42,17 +42,22 @@ def may_follow_migration(last: Resync, source: Recording) -> bool:
     """
     if not (source.is_stale and source.changed > last.source.changed):
         return False
-    if source.epoch != last.source.epoch:
+    if _may_be_restored(source, since=last.source):
         return False
     return not (last.differences.kept or last.outboxes)
 
 
+def _may_be_restored(source: Recording, *, since: Recording) -> bool:
+    """Whether the source may have lost rows in a failover, or in a restore of its database or only of its table."""
+    return source.epoch != since.epoch or source.unrecorded > since.changed
+
+
 def refusal_to_delete(
-    resync: Resync, *, shared_with: Sequence[str], is_only_outbox: bool, listed: int, epoch: int | None
+    resync: Resync, *, shared_with: Sequence[str], is_only_outbox: bool, listed: int, source: Recording | None
 ) -> DeleteRefusal | None:
     """Return why a row that the snapshot did not list must stay.
 
-    Only with ``not_asked`` and ``other_epoch`` is it known to be extra.
+    Only with ``not_asked`` and ``restored`` is it known to be extra.
 
     Read the facts after the rows, so that they include everyone who has written one of those.
 
@@ -60,7 +65,7 @@ def refusal_to_delete(
         shared_with: The copies of other topics in the same table.
         is_only_outbox: No other outbox publishes the topic.
         listed: The number of keys in this process's `ListedKeys`.
-        epoch: See `Site.epoch`.
+        source: See `Site.description`.
     """
     if shared_with:
         return "shared_table"
@@ -74,6 +79,6 @@ def refusal_to_delete(
         return None
     if not resync.follows_migration:
         return "not_asked"
-    if epoch != resync.source.epoch:  # the snapshot may lack commits that the source has lost meanwhile
-        return "other_epoch"
+    if source is None or _may_be_restored(source, since=resync.source):  # the snapshot may be from after that
+        return "restored"
     return None

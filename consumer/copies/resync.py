@@ -264,16 +264,16 @@ class Runner:
                 keepers = self._copies.keepers(comparer.connection, self.copy.topic, comparer.layout.name)
             unlisted = comparer.versions.below(resync.floor, unlisted, keepers.consumers)
         outboxes = [self.outbox]
-        epoch = None
+        source = None
         if needs_facts:
             outboxes = self._site.active_outboxes(self.copy.topic)
-            epoch = self._site.epoch(self.copy.topic, self.outbox)
+            source = self._site.description(self.copy.topic, self.outbox)
         refusal = refusal_to_delete(
             resync,
             shared_with=keepers.shared_with,
             is_only_outbox=outboxes == [self.outbox],
             listed=self._listed.count,
-            epoch=epoch,
+            source=source,
         )
         if refusal == "shared_table":
             self._commit(phases.finished_in_shared_table(resync, keepers.shared_with))

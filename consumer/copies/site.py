@@ -83,10 +83,9 @@ class Site:
         readers = [each for each in workers if each.consumer == self.copies.consumer and topic in each.topics]
         return any(topic not in each.copied_topics for each in readers)
 
-    def epoch(self, topic: str, outbox: str) -> int | None:
-        """Return the epoch in the relay's present description of the source, or None if Redis has lost that."""
-        source = self._listing(topic).recordings.get(outbox)
-        return source.epoch if source else None
+    def description(self, topic: str, outbox: str) -> Recording | None:
+        """Return the relay's present description of the source, or None if Redis has lost it."""
+        return self._listing(topic).recordings.get(outbox)
 
     def _listing(self, topic: str) -> Listing:
         assert self._capabilities.outboxes is not None

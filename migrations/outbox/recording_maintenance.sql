@@ -242,13 +242,15 @@ $$;
 --
 -- The stored shape also has `since`, a version from after the last reported difference. Earlier events prove nothing
 -- about a new partition, because that difference may have detached the same rows. So may a later one that seemed
--- harmless, after which kept copies resync for the new partition too.
+-- harmless, after which kept copies resync for the new partition too. For its member `unrecorded`, see
+-- `Recording.unrecorded`.
 CREATE FUNCTION _outbox_note_shape(p_topic text, p_recorded oid[] DEFAULT '{}', p_unrecorded oid[] DEFAULT '{}')
 RETURNS boolean LANGUAGE plpgsql SET search_path = pg_catalog, pg_temp AS $$
 DECLARE
     known jsonb := (SELECT shape FROM "public".outbox_recordings WHERE topic = p_topic FOR UPDATE);
     version bigint := (SELECT changed FROM "public".outbox_recordings WHERE topic = p_topic);
     since bigint := coalesce((known ->> 'since')::bigint, version, 0);
+    unrecorded bigint := coalesce((known ->> 'unrecorded')::bigint, 0);
     present jsonb := "public"._outbox_shape(p_topic);
     table_name text := (present ->> 'table')::oid::regclass;
     reasons text[];
@@ -260,7 +262,7 @@ BEGIN
     END IF;
     IF known IS NULL THEN
         INSERT INTO "public".outbox_recordings (topic, name, shape)
-        VALUES (p_topic, table_name, present || jsonb_build_object('since', since))
+        VALUES (p_topic, table_name, present || jsonb_build_object('since', since, 'unrecorded', unrecorded))
         ON CONFLICT DO NOTHING;
         RETURN true;
     END IF;
@@ -279,7 +281,12 @@ BEGIN
     IF reason IS NOT NULL THEN
         since := version;
     END IF;
-    present := present || jsonb_build_object('parts', parts, 'since', since);
+    IF known ? 'gap' OR NOT "public"._outbox_is_same_catalog(known, present) OR EXISTS (
+        SELECT FROM "public"._outbox_pairs(known, present) WHERE part -> 'triggers' <> earlier -> 'triggers'
+    ) THEN
+        unrecorded := version;
+    END IF;
+    present := present || jsonb_build_object('parts', parts, 'since', since, 'unrecorded', unrecorded);
     UPDATE "public".outbox_recordings
     SET name = table_name, shape = present, changed = version,
         stale = coalesce(reason, stale), is_repairing = is_repairing AND reason IS NULL
@@ -336,6 +343,7 @@ DECLARE
     has_new_field boolean;
     reason text;
     since bigint;
+    unrecorded bigint;
 BEGIN
     IF NOT "public"._outbox_can_note() THEN
         RAISE WARNING 'role % cannot write to outbox_recordings, so stale copies of table % can go unreported',
@@ -364,10 +372,14 @@ BEGIN
     SELECT jsonb_set(present, '{parts}', coalesce(jsonb_agg(part), '[]')) INTO present
     FROM "public"._outbox_pairs(known.shape, present) WHERE part IS NOT NULL AND NOT is_new;
     since := coalesce((known.shape ->> 'since')::bigint, known.changed, 0);
+    unrecorded := coalesce((known.shape ->> 'unrecorded')::bigint, 0);
     IF reason IS NOT NULL THEN
         since := "public"._outbox_next_version();
+        IF NOT p_is_continuous THEN
+            unrecorded := since;
+        END IF;
     END IF;
-    present := present || jsonb_build_object('since', since);
+    present := present || jsonb_build_object('since', since, 'unrecorded', unrecorded);
     INSERT INTO "public".outbox_recordings (topic, name, shape, stale, repaired, changed, listed, is_filled) VALUES (
         p_topic, p_table, present, coalesce(reason, known.stale), coalesce(known.repaired, 0),
         CASE WHEN reason IS NULL THEN coalesce(known.changed, 0) ELSE since END,

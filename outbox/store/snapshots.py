@@ -30,7 +30,7 @@ _TABLES: Final = ("outbox", "outbox_recordings", "outbox_snapshots")
 
 _DESCRIBE: Final = """
     SELECT EXISTS (SELECT FROM {outbox_snapshots}), topic, type, key, fields, repaired, listed, changed,
-        stale IS NOT NULL
+        stale IS NOT NULL, (shape ->> 'unrecorded')::bigint
     FROM (SELECT) one_row LEFT JOIN (
         SELECT definition ->> 'topic' AS topic, definition ->> 'type' AS type, named.*
         FROM {schema}._outbox_definitions(), LATERAL (
@@ -121,7 +121,7 @@ class Snapshots:
         """Return the recorded tables by topic, and whether any snapshot is stored. Takes no lock on those tables."""
         rows = self._execute(connection, _DESCRIBE).fetchall()
         recordings = {}
-        for _, topic, event_type, key, fields, repaired, listed, changed, is_stale in rows:
+        for _, topic, event_type, key, fields, repaired, listed, changed, is_stale, unrecorded in rows:
             if topic is not None:
                 recordings[topic] = Recording(
                     type=event_type,
@@ -133,6 +133,7 @@ class Snapshots:
                     identity=identity,
                     changed=changed or 0,
                     is_stale=is_stale,
+                    unrecorded=unrecorded or 0,
                 )
         return recordings, rows[0][0]
 

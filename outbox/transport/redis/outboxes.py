@@ -66,6 +66,9 @@ class Recording(msgspec.Struct, frozen=True):
         changed: Increases after each migration that may have changed rows without events. A relay of 0.7.0 sends 0.
         is_stale: Such a migration is known to concern rows, unlike mere upkeep or a restore. It stays true until every
             kept copy has been compared. A relay of 0.8.0 omits it.
+        unrecorded: The `changed` of the last change during which rows could be written without events, because a
+            trigger was disabled, the recording was stopped, or the table was recreated. Any restore of the table does
+            one of these.
     """
 
     type: str
@@ -77,6 +80,7 @@ class Recording(msgspec.Struct, frozen=True):
     identity: str = ""
     changed: int = 0
     is_stale: bool = False
+    unrecorded: int = 0
 
 
 class Listing(NamedTuple):

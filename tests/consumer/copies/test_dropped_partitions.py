@@ -139,3 +139,62 @@ def test_worker_that_takes_over_deletes_the_rows(services, monkeypatch):
     services.expire_claims()
     services.worker()
     assert until_covered(services) == Differences(extra=1)
+
+
+#: Each ends with the source as a backup had it, without its third row. The outbox stays, so no epoch begins.
+RESTORES = {
+    "rows": """
+        ALTER TABLE products DISABLE TRIGGER ALL;
+        DELETE FROM products; INSERT INTO products VALUES (1), (2);
+        ALTER TABLE products ENABLE TRIGGER ALL""",
+    "table": """
+        DROP TABLE products;
+        CREATE TABLE products (id int PRIMARY KEY, cents int, name text) PARTITION BY LIST (id);
+        CREATE TABLE first PARTITION OF products FOR VALUES IN (1);
+        CREATE TABLE second PARTITION OF products FOR VALUES IN (2);
+        INSERT INTO products VALUES (1), (2);
+        SELECT outbox_record_changes('products', 'products', 'product', ARRAY['cents', 'name'])""",
+}
+
+
+@pytest.mark.parametrize("restore", RESTORES.values(), ids=RESTORES)
+def test_row_that_a_restore_of_the_table_has_lost_is_kept(services, restore):
+    services.start()
+    assert migrate(services, restore) == Differences(kept=1)
+    [problem] = copy_problems(ConsumerStatus("store", [], copies=services.summaries()))
+    assert problem.level == "error"
+
+    assert services.resync() == Differences(extra=1)
+    assert migrate(services, "DROP TABLE first") == Differences(extra=1)
+
+
+def test_restore_is_not_forgotten_after_a_later_call_and_drop(services):
+    services.stop(services.start())
+    services.catalog.execute(RESTORES["rows"])
+    services.catalog.record(columns=["cents", "name"])
+    services.catalog.execute("DROP TABLE first")
+    services.catalog.maintain()
+    services.run_for(30, 5)
+    services.worker()
+    assert until_covered(services) == Differences(kept=2)
+
+
+def test_restore_stops_the_deletions_of_a_resync_that_has_begun(services):
+    worker = services.start()
+    services.catalog.execute("DROP TABLE first")
+    until(services, lambda: services.states()[0].resync)
+    services.loops.remove(worker)
+    services.catalog.execute(RESTORES["rows"].replace("(1), ", ""))
+    services.catalog.maintain()
+    services.run_for(30, 5)
+    services.catalog.execute("DELETE FROM outbox_snapshots")
+    services.expire_claims()
+    services.worker()
+    until_covered(services)
+    assert ids(services) == [1, 2, 3]
+
+
+def test_repeated_call_does_not_keep_the_rows_of_a_dropped_partition(services):
+    services.start()
+    services.catalog.record(columns=["cents", "name"])
+    assert migrate(services, "DROP TABLE first") == Differences(extra=1)

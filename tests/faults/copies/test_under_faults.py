@@ -50,10 +50,10 @@ REMOVALS = {
         "consumer.copies.planning.may_follow_migration",
         lambda last, source: may_follow_migration(replace(last, differences=Differences()), source),
     ),
-    "other_epoch": (
+    "restored": (
         [History.failover_after_a_migration],
         _DELETE,
-        lambda resync, **facts: refusal_to_delete(resync, **facts | {"epoch": resync.source.epoch}),
+        lambda resync, **facts: refusal_to_delete(resync, **facts | {"source": resync.source}),
     ),
     "stream_claim": ([], "outbox.relay.snapshots.claims.TopicClaims._claim", lambda *_: None),  # the fill needs it
 }
