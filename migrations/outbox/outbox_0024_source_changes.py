@@ -355,10 +355,14 @@ BEGIN
     END IF;
     FOR attempt IN 1..10 LOOP
         PERFORM {s}._outbox_flag(p_definition, flags);
-        EXIT WHEN NOT EXISTS (
-            SELECT FROM {s}.outbox_recordings WHERE topic = p_definition ->> 'topic' AND NOT shape ?& flags);
+        IF current_setting('outbox.has_waited', true) = 'on' OR NOT EXISTS (
+            SELECT FROM {s}.outbox_recordings WHERE topic = p_definition ->> 'topic' AND NOT shape ?& flags
+        ) THEN
+            RETURN;
+        END IF;
         PERFORM pg_sleep(0.01);
     END LOOP;
+    PERFORM set_config('outbox.has_waited', 'on', true);
 END
 $$
 """,

@@ -315,7 +315,8 @@ END
 $$;
 
 -- Flags truncated partitions. Without the flag, dropping one would be reported, so this outlasts the brief lock of a
--- maintenance. It polls, because a wait for the lock could deadlock with another TRUNCATE.
+-- maintenance. It polls, because a wait for the lock could deadlock with another TRUNCATE. A transaction
+-- polls for at most 100 ms, however many partitions it truncates, because it blocks their readers meanwhile.
 CREATE FUNCTION _outbox_flag_truncated(p_definition jsonb, p_parts oid[]) RETURNS void LANGUAGE plpgsql AS $$
 DECLARE
     flags text[] := ARRAY(SELECT 'truncated ' || unnest(p_parts));
@@ -325,10 +326,14 @@ BEGIN
     END IF;
     FOR attempt IN 1..10 LOOP
         PERFORM "public"._outbox_flag(p_definition, flags);
-        EXIT WHEN NOT EXISTS (
-            SELECT FROM "public".outbox_recordings WHERE topic = p_definition ->> 'topic' AND NOT shape ?& flags);
+        IF current_setting('outbox.has_waited', true) = 'on' OR NOT EXISTS (
+            SELECT FROM "public".outbox_recordings WHERE topic = p_definition ->> 'topic' AND NOT shape ?& flags
+        ) THEN
+            RETURN;
+        END IF;
         PERFORM pg_sleep(0.01);
     END LOOP;
+    PERFORM set_config('outbox.has_waited', 'on', true);
 END
 $$;
 

@@ -235,6 +235,17 @@ def test_rotation_is_not_reported_if_it_begins_during_a_maintenance(own_db):
     assert reports(own_db) == []
 
 
+def test_transaction_waits_only_once_for_the_partitions_that_it_truncates(own_db):
+    recorded(own_db, PARTITIONED)
+    source = own_db.value("SELECT pg_get_functiondef('_outbox_flag_truncated'::regproc)")
+    own_db.execute("CREATE SEQUENCE pauses;" + source.replace("pg_sleep(0.01)", "nextval('public.pauses')"))
+    with connect(own_db.url) as relay:
+        relay.execute("SELECT FROM outbox_recordings FOR UPDATE")
+        for pauses in 10, 20:
+            own_db.execute("TRUNCATE low, high; TRUNCATE products")
+            assert own_db.value("SELECT last_value FROM pauses") == pauses
+
+
 def test_copies_resync_if_rows_return_from_a_partition_that_seemed_empty(own_db):
     recorded(own_db, PARTITIONED)
     own_db.execute(LATER)
