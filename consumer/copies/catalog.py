@@ -24,18 +24,19 @@ from outbox.errors import SettingsError
 from outbox.text.exceptions import SafeError
 
 #: A subquery for the JSON of a `_Table`, or NULL. It takes no lock. A domain over an array has no typelem.
+#: Every transaction of a copy plans it, and each subquery adds to that cost.
 _DESCRIBE: Final = """(
     SELECT json_build_array(c.oid::bigint, c.relnamespace::regnamespace::text || '.' || quote_ident(c.relname), (
         SELECT coalesce(json_agg(json_build_array(
             attname, concat_ws(' ', attrelid, attnum, atttypid, atttypmod), format_type(atttypid, atttypmod),
-            (SELECT proname FROM pg_catalog.pg_proc WHERE oid = t.typoutput),
+            split_part(t.typoutput::text, '.', -1),
             CASE WHEN t.typoutput = 'pg_catalog.array_out'::regproc THEN (
                 WITH RECURSIVE bases (base, element) AS (
                     SELECT t.typbasetype, t.typelem
                     UNION ALL SELECT typbasetype, typelem FROM bases JOIN pg_catalog.pg_type ON oid = base
                 )
-                SELECT proname FROM pg_catalog.pg_proc WHERE oid = (
-                    SELECT typoutput FROM pg_catalog.pg_type WHERE oid = (SELECT max(element) FROM bases))) END,
+                SELECT split_part(typoutput::text, '.', -1) FROM pg_catalog.pg_type
+                WHERE oid = (SELECT element FROM bases WHERE base = 0)) END,
             array_position(conkey, attnum), attgenerated <> '' OR attidentity = 'a' AND attnum <> ALL (conkey),
             attnotnull AND NOT atthasdef AND attidentity = '',
             (SELECT collisdeterministic FROM pg_catalog.pg_collation WHERE oid = attcollation) IS NOT FALSE

@@ -114,9 +114,9 @@ def _columns(payloads: Payloads) -> dict[str, Column]:
 
 
 def _delete_statement(layout: Layout, keys: Sequence[str]) -> str:
-    """The statement's lock keeps a foreign key to the table from being added between its check and the deletion."""
+    """The search for cascades costs more to plan than the deletion, so it is omitted without foreign keys."""
     cascades = "NULL"
-    if layout.schema is not None:  # a rehearsal does not know the copies of other consumers
+    if layout.may_have_triggers and layout.schema is not None:  # a rehearsal does not know other consumers' copies
         cascades = cascades_of(layout.oid, layout.copies)
     return f"""
         WITH given AS MATERIALIZED ({layout.key_rows(keys)}), deleted AS (
