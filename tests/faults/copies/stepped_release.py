@@ -1,4 +1,4 @@
-"""Step the relay and the worker of release 0.7.0 on each line of input, so that a test can stop them anywhere.
+"""Step the relay and the worker of an earlier release on each line of input, so that a test can stop them anywhere.
 
 The arguments are the URLs of the catalog, the store and Redis, and the key prefix.
 """

@@ -1,4 +1,4 @@
-"""Copies and resyncs continue when release 0.7.0 and the current code replace each other, and lose no live row."""
+"""Copies and resyncs continue when an earlier release and the current code replace each other, and lose no live row."""
 
 import os
 import subprocess
@@ -23,7 +23,8 @@ AUDIT = """
         BEGIN INSERT INTO deleted VALUES (OLD.id); RETURN NULL; END $$;
     CREATE TRIGGER noted AFTER DELETE ON prices FOR EACH ROW EXECUTE FUNCTION note()
 """
-OLD, NEW = "0.7.0", "current"
+OLD, NEW = "released", "current"
+from_0_8_0 = pytest.mark.parametrize("commit", ["22e96207"], ids=["0.8.0"])
 
 
 class OldLoop:
@@ -42,11 +43,11 @@ class OldLoop:
 
     def _call(self, method):
         print(method, self._kind, file=self._process.stdin, flush=True)
-        assert self._process.stdout.readline(), f"the {self._kind} of 0.7.0 has failed"
+        assert self._process.stdout.readline(), f"the {self._kind} of the release has failed"
 
 
 class Site:
-    """Two services whose tables and recording 0.7.0 has created."""
+    """Two services whose tables and recording the release has created."""
 
     def __init__(self, services, process):
         self._services = services
@@ -95,7 +96,7 @@ class Site:
 
 @pytest.fixture
 def commit():
-    """Release 0.7.0."""
+    """Release 0.7.0, unless a test has `from_0_8_0`."""
     return "79d3a988"
 
 
@@ -217,3 +218,68 @@ def test_old_worker_deletes_nothing_for_a_resync_whose_keys_were_in_memory(servi
     found = services.until_compared("record-rows").differences
     assert site.deleted_keys() == []
     assert found == Differences(kept=2)
+
+
+@from_0_8_0
+@pytest.mark.parametrize(("relay", "worker"), [(OLD, NEW), (NEW, OLD)])
+def test_marked_values_pass_through_an_upgrade_and_a_rollback(services, site, relay, worker):
+    for database, table in (services.catalog, "products"), (services.store, "prices"):
+        database.execute(f"ALTER TABLE {table} ADD data jsonb, ADD numbers int[], ADD documents jsonb[]")
+    services.catalog.record(columns=["cents", "name", "data", "numbers", "documents"])
+    site.fill(relay=OLD, worker=OLD)
+    filled = services.states()[0].outcome.floor
+
+    def write(key):
+        """Return the text of the JSON null in the copy, which a worker of 0.8.0 stores as NULL."""
+        services.catalog.execute("UPDATE products SET cents = 0, data = 'null', documents = '{1}' WHERE id = %s", [key])
+        services.until_equal("id, cents, numbers, documents")
+        return services.store.value("SELECT data::text FROM prices WHERE id = %s", [key])
+
+    schemas.upgrade(services.catalog.url, "outbox")
+    schemas.upgrade(services.store.url, "consumer")
+    services.catalog.maintain()
+    assert write(2) is None
+    site.deploy(relay=relay, worker=worker)
+    assert write(3) == ("null" if worker == NEW else None)
+    site.deploy(relay=NEW, worker=NEW)
+    assert write(4) == "null"
+    services.run_for(60, step_seconds=10)
+    assert services.states()[0].outcome.floor == filled
+    assert services.resync().different == (1 if worker == NEW else 2)
+    assert not services.differing("id, cents, data, numbers, documents")
+
+    site.deploy(relay=OLD, worker=OLD)
+    assert write(5) is None
+    site.request_deleting_resync(relay=OLD, worker=OLD)
+    assert services.until_compared("record-rows").differences.extra == len(EXTRA_KEYS)
+    assert site.deleted_keys() == EXTRA_KEYS
+    assert services.store.value("SELECT count(*) FROM message_failures") == 0
+
+
+@from_0_8_0
+@pytest.mark.parametrize(("relay", "worker"), [(OLD, NEW), (NEW, OLD), (NEW, NEW)])
+def test_migration_deletes_rows_only_if_both_sides_are_upgraded(services, site, release, relay, worker):
+    site.fill(relay=OLD, worker=OLD)
+    schemas.upgrade(services.catalog.url, "outbox")
+    services.write_unrecorded("DELETE FROM products WHERE id = 2")
+    services.catalog.execute("ALTER TABLE products ALTER cents TYPE bigint")
+    services.catalog.maintain()
+    site.deploy(relay=relay, worker=worker)
+    expected = Differences(extra=1) if relay == worker else Differences(kept=1)
+    assert services.until_compared("restore").differences == expected
+    status = run_released(release, services, "status")
+    assert status.returncode == 0, status.stderr
+
+
+@from_0_8_0
+def test_resync_for_a_migration_deletes_nothing_after_a_rollback(services, site):
+    site.fill(relay=NEW, worker=NEW)
+    services.write_unrecorded("DELETE FROM products WHERE id = 2")
+    services.catalog.execute("ALTER TABLE products ALTER cents TYPE bigint")
+    services.catalog.maintain()
+    site.deploy(relay=NEW, worker=NEW)
+    assert site.until_resync(lambda resync: resync.position).follows_migration
+
+    site.deploy(relay=OLD, worker=OLD)
+    assert services.until_compared("restore").differences == Differences(kept=1)
+    assert site.deleted_keys() == []
