@@ -36,6 +36,9 @@ _WIDEST: Final = {
     "interval_out": "interval",
 }
 _FLOATS: Final = frozenset({"float4out", "float8out"})
+_RANGES: Final = frozenset({"range_out", "multirange_out"})
+#: Matches what the text of a range gains if its dates become timestamps, or its timestamps get the zone UTC.
+_RANGE_PADDING: Final = """'"| 00:00:00|[+]00'"""
 #: Matches a timestamp that states its time zone.
 _HAS_OFFSET: Final = "':[0-9.]+ ?(Z|[+-][0-9])'"
 
@@ -96,6 +99,10 @@ class Column(msgspec.Struct, array_like=True, frozen=True):
         return self._leaf_output in _JSON
 
     @property
+    def is_text(self) -> bool:
+        return self.output in ("textout", "varcharout", "bpcharout")
+
+    @property
     def has_several_forms(self) -> bool:
         """Whether equal values may be written differently, as 1.5 and 1.50 are."""
         return self.output not in _WITH_ONE_FORM or not self.is_deterministic
@@ -145,6 +152,10 @@ class Column(msgspec.Struct, array_like=True, frozen=True):
         if output == "timestamptz_out":  # a value without a zone must not depend on the session's
             is_same_instant = f"{given} ~ {_HAS_OFFSET} AND {stored} = {given}::timestamptz"
             return f"{stored} AT TIME ZONE 'UTC' <> {given}::timestamp AND NOT ({is_same_instant})"
+        if output in _RANGES and schema is not None:
+            texts = [f"{_canonical_json(stored, schema)} #>> '{{}}'", given]
+            bounds = [f"regexp_replace({text}, {_RANGE_PADDING}, '', 'g')" for text in texts]
+            return f"{stored}::text <> {given} AND {bounds[0]} <> {bounds[1]}"
         widest = _WIDEST.get(output)
         if widest is None or widest == self.type.removesuffix("[]"):
             return None

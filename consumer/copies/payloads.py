@@ -69,6 +69,13 @@ class Payloads:
                 f"column {column.name!r} of table {self._layout.name} cannot receive the value exactly, because an "
                 "event's JSON cannot represent it; copy it into a jsonb column, or leave it out of keep_copy's columns"
             )
+        if mark == _IS_JSON and text.strip() == "null" and column.output not in ("json_out", "jsonb_out"):
+            if column.is_text:
+                return _string(text.strip())
+            raise ValueError(
+                f"column {column.name!r} of table {self._layout.name} has type {column.type}, which cannot hold JSON "
+                "null; give it the type of the source's column"
+            )
         if not column.has_json:
             return text
         if not column.is_array:

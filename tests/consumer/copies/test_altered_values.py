@@ -38,6 +38,11 @@ CASES = [
     ("interval", "interval day", "2 days", "2 days 03:00"),
     ("timestamp", "timestamptz", "infinity", "2024-02-03 04:05"),  # the worker's time zone is not UTC
     ("date", "timestamptz", "infinity", "2024-02-03"),
+    ("tsrange", "daterange", "[2024-02-03,2024-02-05)", "[2024-02-03 04:05,2024-02-05)"),
+    ("tsrange[]", "daterange[]", '{"[2024-02-03,)"}', '{"[2024-02-03,2024-02-05]"}'),
+    ("tstzmultirange", "datemultirange", "{[2024-02-03 00:00+00,)}", "{[2024-02-03 04:05+00,)}"),
+    ("tsrange", "tstzrange", "empty", "[2024-02-03 04:05,)"),
+    ("jsonb", "int", "1", "null"),
     ("text", "varchar(2)", "a ", "a  "),
     ("text", "varchar(2)[]", "{ab}", "{abc}"),
     ("text", "name", "a", "a" * 64),
@@ -85,6 +90,54 @@ def test_value_that_a_column_would_alter_is_rejected(services):
     assert services.store.value("SELECT array_agg(id) FROM prices") == [-1]
 
 
+#: The source's type, the copy's, and a value. Applications and their frameworks choose such pairs.
+ORDINARY = [
+    ("integer", "bigint", "-2147483648"),
+    ("integer", "float8", "2147483647"),
+    ("integer", "numeric(12, 2)", "7"),
+    ("numeric(10, 2)", "numeric(10, 2)", "12.30"),
+    ("numeric(10, 2)", "numeric(14, 6)", "12.30"),
+    ("numeric(10, 2)", "float8", "19.90"),
+    ("numeric(10, 2)", "varchar(12)", "19.90"),
+    ("real", "real", "0.1"),
+    ("real", "float8", "3.4e38"),
+    ("float8", "float8", "0.30000000000000004"),
+    ("float8", "numeric", "1e-7"),
+    ("char(5)", "char(5)", "ab"),
+    ("char(5)", "varchar(5)", "ab"),
+    ("varchar(5)", "char(8)", "é漢"),
+    ("uuid", "varchar(36)", "a0eebc99-9c0b-4ef8-bb6d-6bb9bd380a11"),
+    ("varchar(5)[]", "varchar(9)[]", "{a,NULL}"),
+    ("timestamptz", "timestamptz", "2024-11-03 01:30:00.000001-05"),
+    ("timestamptz", "timestamp", "2024-11-03 01:30-05"),
+    ("timestamptz(0)", "timestamptz(3)", "2024-03-10 02:30+00"),
+    ("timestamp", "timestamp(6)", "2024-03-10 02:30:00.000001"),
+    ("date", "timestamp", "2024-02-03"),
+    ("interval", "interval(6)", "-1 day +02:00"),
+    ("int4range", "int8range", "[1,5]"),
+    ("daterange", "tsrange", "[2024-02-03,2024-02-05)"),
+    ("tstzrange", "tstzrange", "[2024-02-03 04:05+01,)"),
+    ("tstzrange", "tsrange", "[2024-02-03 04:05+01,)"),
+    ("json", "jsonb", '{"a": null}'),
+]
+
+
+@pytest.mark.parametrize("settings", ["TimeZone=UTC", "TimeZone=America/New_York DateStyle=SQL,DMY"])
+def test_column_that_holds_the_value_rejects_nothing(services, settings):
+    def shape(side):
+        return f"(id int PRIMARY KEY, {', '.join(f'c{place} {case[side]}' for place, case in enumerate(ORDINARY))})"
+
+    columns = [f"c{place}" for place in range(len(ORDINARY))]
+    services.create(rows=0, shape=shape(0), copy_shape=shape(1), columns=columns)
+    values = [case[2] for case in ORDINARY]
+    services.catalog.execute(f"INSERT INTO products VALUES (1, {', '.join(['%s'] * len(values))})", values)
+    consumer = store_with(services, settings)
+    services.start(consumer)
+    assert services.states()[0].outcome.error is None
+    assert services.store.value("SELECT count(*) FROM prices") == 1
+    assert services.resync(consumer, is_check=True) == Differences()
+
+
 def test_check_finds_values_that_were_altered_earlier(services):
     shape = "(id int PRIMARY KEY, rate numeric{}, data jsonb)"
     services.create(rows=0, shape=shape.format(""), copy_shape=shape.format("(10, 2)"), columns=["rate", "data"])
@@ -125,4 +178,4 @@ def test_values_that_only_their_own_type_cannot_take_fit_other_columns(services)
     )
     services.catalog.execute(r"""INSERT INTO products VALUES (1, '[0:0]={7}', 'null', '"\u0000"')""")
     services.start()
-    assert services.store.execute("SELECT * FROM prices").fetchall() == [(1, [7], None)]
+    assert services.store.execute("SELECT * FROM prices").fetchall() == [(1, [7], "null")]
