@@ -23,6 +23,7 @@ from consumer.processing.barrier import Barrier
 from consumer.processing.outcomes import DUPLICATE, LOCKED, PARKED, STALE, Item
 from consumer.worker.context import WorkerContext
 from consumer.worker.restores.checkpoints import Checkpointer
+from consumer.worker.sources import claimed, leased
 from outbox.errors import DatabaseUnavailable, TransportError
 from outbox.loggers import Logger
 from outbox.scheduler import Timer
@@ -259,16 +260,6 @@ class Deliveries:
                 raise RuntimeError(f"a delivery cannot go from {illegal[0].name} to {target.name}")
             states.update(dict.fromkeys(numbers, target))
         return owned
-
-
-def claimed(deliveries: Iterable[Delivery]) -> list[Delivery]:
-    """Return the deliveries that are pending in Redis."""
-    return [delivery for delivery in deliveries if not isinstance(delivery, LeasedRetry)]
-
-
-def leased(deliveries: Iterable[Delivery]) -> list[LeasedRetry]:
-    """Return the deliveries that are leased from PostgreSQL."""
-    return [delivery for delivery in deliveries if isinstance(delivery, LeasedRetry)]
 
 
 def _receipts(deliveries: Iterable[Delivery]) -> set[tuple[str, str]]:

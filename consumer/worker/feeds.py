@@ -22,7 +22,7 @@ from consumer.ledger import Connection
 from consumer.ledger.feeds import Feed, Feeds, topics_of
 from consumer.ledger.outboxes import KnownOutbox
 from consumer.worker.context import WorkerContext
-from consumer.worker.deliveries import claimed
+from consumer.worker.sources import claimed
 from consumer.worker.subscription import Subscription
 from outbox.errors import AccessDenied, OutboxRefused, TransportError, WrongKeyType
 from outbox.loggers import Logger

@@ -20,6 +20,16 @@ def source_of(delivery: Delivery) -> str:
     return topic_of(delivery.stream)
 
 
+def claimed(deliveries: Iterable[Delivery]) -> list[Delivery]:
+    """Return the deliveries that are pending in Redis."""
+    return [delivery for delivery in deliveries if not isinstance(delivery, LeasedRetry)]
+
+
+def leased(deliveries: Iterable[Delivery]) -> list[LeasedRetry]:
+    """Return the deliveries that are leased from PostgreSQL."""
+    return [delivery for delivery in deliveries if isinstance(delivery, LeasedRetry)]
+
+
 def deliveries_by_source(deliveries: Iterable[Delivery]) -> dict[str, list[Delivery]]:
     groups = defaultdict[str, list[Delivery]](list)
     for delivery in deliveries:

@@ -21,7 +21,7 @@ from consumer.ledger import Connection
 from consumer.ledger.checkpoints import Checkpoints
 from consumer.ledger.origins import Origin
 from consumer.worker.context import WorkerContext
-from consumer.worker.deliveries import claimed
+from consumer.worker.sources import claimed
 from consumer.worker.subscription import Subscription
 from outbox import clock
 from outbox.errors import AccessDenied, NodeUnavailable, SettingsError, TransportError, UndecodableEntry, WrongKeyType

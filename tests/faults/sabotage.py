@@ -34,11 +34,12 @@ from consumer.processing.joined.transactions import JoinedTransactions
 from consumer.processing.own.transactions import OwnTransactions
 from consumer.settings import ConsumerSettings
 from consumer.worker import Worker, feeds
-from consumer.worker.deliveries import FETCHED, RUNNING, Deliveries, claimed
+from consumer.worker.deliveries import FETCHED, RUNNING, Deliveries
 from consumer.worker.key_order.lanes import LaneOwnership
 from consumer.worker.key_order.sequencer import Sequencer
 from consumer.worker.restores.checkpoints import Checkpointer
 from consumer.worker.restores.takeover import Comparison
+from consumer.worker.sources import claimed
 from outbox.postgres import row_security
 from outbox.relay import Relay, loop, sealer
 from outbox.relay.epochs import EpochTracker

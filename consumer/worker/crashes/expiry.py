@@ -14,8 +14,9 @@ from typing import TYPE_CHECKING
 from consumer.handlers.table import CATCH_ALL
 from consumer.worker.context import WorkerContext
 from consumer.worker.crashes.peers import PeerWatch
-from consumer.worker.deliveries import Deliveries, State, claimed
+from consumer.worker.deliveries import Deliveries, State
 from consumer.worker.fetching.fetcher import Fetcher
+from consumer.worker.sources import claimed
 from consumer.worker.subscription import Subscription
 from outbox.errors import GroupLost, StreamUnusable, UndecodableEntry
 from outbox.loggers import Logger

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING
 from consumer.processing.outcomes import APPLIED, DEAD, LOCKED, PARKED, RETRY, Item, Outcome
 from consumer.worker.batch_size import BatchSizer
 from consumer.worker.context import WorkerContext
-from consumer.worker.deliveries import BLOCKED, FETCHED, RUNNING, SUSPECT, Deliveries, leased
+from consumer.worker.deliveries import BLOCKED, FETCHED, RUNNING, SUSPECT, Deliveries
 from consumer.worker.feeds import FeedGuard
 from consumer.worker.fetching.reader import DeliveryReader
 from consumer.worker.fetching.reclaim import Reclaimer
@@ -22,7 +22,7 @@ from consumer.worker.pausing.limits import FailureLimits
 from consumer.worker.polling import Poller
 from consumer.worker.restores.gaps import GapTracker
 from consumer.worker.restores.lost_events import LostEventTracker
-from consumer.worker.sources import RETRIES, deliveries_by_source, source_of
+from consumer.worker.sources import RETRIES, deliveries_by_source, leased, source_of
 from consumer.worker.start_times import StartTimes
 from consumer.worker.subscription import Subscription
 from outbox import clock

@@ -13,7 +13,8 @@ from consumer.processing.decoding import decode
 from consumer.processing.failures.policy import ProcessingLimits
 from consumer.processing.outcomes import Item
 from consumer.worker.context import WorkerContext
-from consumer.worker.deliveries import BLOCKED, FETCHED, Deliveries, claimed
+from consumer.worker.deliveries import BLOCKED, FETCHED, Deliveries
+from consumer.worker.sources import claimed
 from outbox.scheduler import Timer
 from outbox.transport import Delivery
 from outbox.transport.types import READ_BYTES, bytes_of

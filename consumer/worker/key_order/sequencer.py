@@ -17,10 +17,11 @@ from itertools import takewhile
 from consumer.ledger import LeasedRetry
 from consumer.worker.batch_size import BatchSizer
 from consumer.worker.context import WorkerContext
-from consumer.worker.deliveries import BLOCKED, FETCHED, FINISHED, PREFETCHED, RUNNING, Deliveries, claimed
+from consumer.worker.deliveries import BLOCKED, FETCHED, FINISHED, PREFETCHED, RUNNING, Deliveries
 from consumer.worker.key_order.lanes import LaneOwnership
 from consumer.worker.key_order.locked_keys import LockedKeys
 from consumer.worker.restores.gaps import GapTracker
+from consumer.worker.sources import claimed
 from consumer.worker.subscription import Subscription
 from consumer.worker.suspects import SUSPECT_AFTER
 from outbox.errors import SettingsError

@@ -29,8 +29,8 @@ from consumer.processing.decoding import decode
 from consumer.processing.failures.policy import ProcessingLimits
 from consumer.processing.outcomes import IGNORED, Item
 from consumer.worker.context import WorkerContext
-from consumer.worker.deliveries import claimed
 from consumer.worker.feeds import FeedGuard
+from consumer.worker.sources import claimed
 from consumer.worker.subscription import Subscription
 from outbox.errors import AccessDenied, NodeUnavailable, TransportError, WrongKeyType
 from outbox.loggers import Logger

@@ -12,10 +12,10 @@ from contextlib import nullcontext, suppress
 
 from consumer.processing.outcomes import Item, Outcome
 from consumer.worker.batch_size import FETCH_BYTES, RELEASE_SECONDS
-from consumer.worker.deliveries import FETCHED, RUNNING, SUSPECT, leased
+from consumer.worker.deliveries import FETCHED, RUNNING, SUSPECT
 from consumer.worker.running.base import Dispatcher
 from consumer.worker.running.pool import HandlerPool
-from consumer.worker.sources import items_by_source, source_of
+from consumer.worker.sources import items_by_source, leased, source_of
 from outbox import clock
 from outbox.errors import DatabaseUnavailable, StaleConsumer, TransportError
 from outbox.loggers import Logger

@@ -10,10 +10,10 @@ from consumer.ledger import LeasedRetry
 from consumer.processing.aio.event_loop import is_on_loop
 from consumer.processing.outcomes import Item, Outcome
 from consumer.worker.batch_size import RELEASE_SECONDS
-from consumer.worker.deliveries import FETCHED, PREFETCHED, RUNNING, claimed
+from consumer.worker.deliveries import FETCHED, PREFETCHED, RUNNING
 from consumer.worker.polling import POLL_SECONDS
 from consumer.worker.running.base import Dispatcher
-from consumer.worker.sources import source_of
+from consumer.worker.sources import claimed, source_of
 from consumer.worker.suspects import SUSPECT_AFTER
 from outbox import clock
 from outbox.transport import Delivery
