@@ -279,7 +279,7 @@ def test_redis_emptied_and_unavailable(team: NewTeam, own_valkey: Any) -> None:
     assert store.levels().items() >= {"consumer-absent": "error", "group-missing": "warning"}.items()
 
     server.stop()
-    assert store.levels() == {"redis-unavailable": "error", "dead-letters": "warning"}
+    assert store.levels() == {"redis-unavailable": "error", "dead-letters": "error"}
 
 
 def test_lost_stream_of_a_named_outbox_is_reported_unless_it_is_retired(team: NewTeam, own_valkey: Any) -> None:
