@@ -129,7 +129,7 @@ def statements(connection: Connection, number: int) -> dict[str, Callable[[], ob
         ),
         "mark_skipped": lambda: versions.mark_skipped(connection, sequence, range(2, 3)),
         "was_skipped": lambda: versions.was_skipped(connection, sequence, 2),
-        "mark_reused": lambda: versions.mark_reused(connection, dict.fromkeys(entities, origin)),
+        "mark_reused": lambda: versions.mark_reused(connection, dict.fromkeys(entities, StoredVersion(2, origin))),
         "wake_successors": lambda: ledger.missing_versions.wake_successors(connection, sequence, ROWS - 7),
         "has_predecessor": lambda: ledger.missing_versions.has_predecessor(connection, sequence, number + 2, ROWS),
         "lock_if_first": lambda: backlog.lock_if_first(connection, key, old_id, 1),
