@@ -183,7 +183,7 @@ def guide_table(heading: str) -> list[list[str]]:
     """Return the cells of the table in a section of the monitoring guide."""
     text = (ROOT / "docs/operations/monitoring.md").read_text()
     section = text.partition(f"### {heading}\n")[2].partition("\n#")[0]
-    return [line.split("|")[1:-1] for line in section.splitlines() if line.startswith("| `")]
+    return [line.split("|")[1:-1] for line in section.splitlines() if line.startswith(("| `", "| [`"))]
 
 
 def quoted(cell: str) -> list[str]:
