@@ -6,6 +6,8 @@ worker can see the consumer resumed with the old deadlines.
 
 from __future__ import annotations
 
+from datetime import datetime
+
 from consumer.ledger.statements import Connection, ConsumerQueries, execute, qualify
 from outbox.transport.reports import Pause
 
@@ -36,15 +38,16 @@ class Pauses(ConsumerQueries):
         """
         return self._run(connection, statement, (self.consumer, by, reason)).rowcount > 0
 
-    def end(self, connection: Connection) -> bool:
-        """Resume the consumer, and return whether it was paused.
+    def end(self, connection: Connection, paused_at: datetime | None = None) -> bool:
+        """Resume the consumer, and return whether it was paused. With `paused_at`, end only the pause that began then.
 
         Scans the consumer's message_failures rows and updates the parked ones. It skips those that a running handler
         has locked. Due times stay: an event that is leased before its deadline is parked again.
         """
         statement = """
             WITH ended AS (
-                DELETE FROM {consumer_pauses} WHERE consumer = %(consumer)s
+                DELETE FROM {consumer_pauses}
+                WHERE consumer = %(consumer)s AND paused_at = coalesce(%(paused_at)s, paused_at)
                 RETURNING greatest(interval '0', clock_timestamp() - paused_at) AS duration
             ), extended AS (
                 UPDATE {message_failures} SET give_up_at = give_up_at + duration FROM ended WHERE id IN (
@@ -53,4 +56,4 @@ class Pauses(ConsumerQueries):
             )
             SELECT FROM ended
         """
-        return self._run(connection, statement, {"consumer": self.consumer}).rowcount > 0
+        return self._run(connection, statement, {"consumer": self.consumer, "paused_at": paused_at}).rowcount > 0

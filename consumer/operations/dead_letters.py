@@ -48,6 +48,7 @@ class SkipReason(enum.StrEnum):
     FINISHED = "finished"  # it is no longer waiting
     BLOCKED = "blocked"  # parked behind an earlier event or a missing version
     GIVEN_UP = "given_up"  # dead, and awaiting the on_dead callback
+    REPEATED = "repeated"  # it has been retried or released since a page showed it
 
 
 #: Skip reason by row number; None if not skipped.

@@ -45,7 +45,8 @@ SKIP_EXPLANATIONS = {
     SkipReason.RUNNING: "a worker is running them, or crashed and its lease has not expired; try again",
     SkipReason.FINISHED: "they have since been applied, cancelled or dead-lettered",
     SkipReason.BLOCKED: "they wait for an earlier event or a missing version of their key; resolve that first",
-    SkipReason.GIVEN_UP: "they become dead letters as soon as a worker has run the on_dead callback",
+    SkipReason.GIVEN_UP: "they were already given up, and become dead letters when a worker has run on_dead",
+    SkipReason.REPEATED: "they have already been retried or released",
 }
 
 

@@ -11,6 +11,7 @@ import uuid
 from collections import defaultdict
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import replace
+from datetime import datetime
 
 from consumer.ledger import Connection, Operations, Selection
 from consumer.ledger.operator.waiting_actions import WaitingRow
@@ -29,15 +30,29 @@ def without_blocked(selection: Selection) -> Selection:
 
 
 def retry(
-    connection: Connection, operations: Operations, chosen: SelectedDeadLetters, *, dry_run: bool = False
+    connection: Connection,
+    operations: Operations,
+    chosen: SelectedDeadLetters,
+    *,
+    shown_at: datetime | None = None,
+    dry_run: bool = False,
 ) -> Iterator[Progress]:
     """Make waiting events due now. Their attempts are not reset. Runs lazily, yielding after each page.
 
-    The arguments and errors are those of `consumer.operations.dead_letters.requeue`.
+    The other arguments and the errors are those of `consumer.operations.dead_letters.requeue`.
+
+    Args:
+        shown_at: When the operator saw the events, by the database's clock. Skip those that are due or running, or
+            have failed since, so that a repeated request costs no further attempt.
     """
 
     def skip_reason(row: WaitingRow) -> SkipReason | None:
-        return SkipReason.BLOCKED if row.is_blocked else _skip_reason(row)
+        if row.is_blocked:
+            return SkipReason.BLOCKED
+        reason = _skip_reason(row)
+        if shown_at is None or reason not in (None, SkipReason.RUNNING):
+            return reason
+        return SkipReason.REPEATED if row.is_due or row.is_leased or row.last_failed_at > shown_at else None
 
     def step(numbers: Sequence[int], _first: Sequence[int]) -> Results:
         results = _examine(connection, operations, numbers, skip_reason, dry_run)
@@ -51,8 +66,12 @@ def retry(
 def skip_gap(connection: Connection, operations: Operations, chosen: SelectedDeadLetters) -> Iterator[Progress]:
     """Run events that wait for missing versions now, without those versions. Otherwise like `retry`."""
 
+    def skip_reason(row: WaitingRow) -> SkipReason | None:
+        is_parked = row.is_blocked and not (row.is_due or row.is_leased)
+        return SkipReason.REPEATED if row.is_released and not is_parked else _skip_reason(row)
+
     def step(numbers: Sequence[int], _first: Sequence[int]) -> Results:
-        results = _examine(connection, operations, numbers, _skip_reason, dry_run=False)
+        results = _examine(connection, operations, numbers, skip_reason, dry_run=False)
         ready = not_skipped(results)
         released = operations.waiting_actions.skip_gap(connection, ready)
         return results | dict.fromkeys(set(ready) - released, SkipReason.BLOCKED)

@@ -182,10 +182,10 @@ class Operations(ConsumerQueries):
         source = _WAITING if waiting else _DEAD
         # The inner grouping lets PLACE run once per distinct ending, instead of once per row.
         statement = f"""
-            SELECT {ERROR}, {PLACE}, sum(members)::bigint, min(error), max(failed_at) FROM (
+            SELECT {ERROR}, {PLACE}, sum(members)::bigint, min(error), max(failed_at), max(newest) FROM (
                 SELECT reason, error_class, count(*) AS members, min(error COLLATE "C") AS error,
-                       max(failed_at) AS failed_at
-                FROM (SELECT reason, error_class, error, {source.failed_at} AS failed_at {rows}) AS selected
+                       max(failed_at) AS failed_at, max(id) AS newest
+                FROM (SELECT id, reason, error_class, error, {source.failed_at} AS failed_at {rows}) AS selected
                 GROUP BY reason, error_class, split_part(selected.error, ' (', -1)
             ) AS endings GROUP BY 1, 2 ORDER BY 3 DESC, 1, 2
         """

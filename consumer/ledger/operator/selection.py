@@ -134,6 +134,7 @@ class ErrorGroup:
         error, place: The values of `Selection` that select the group.
         example: The stored error of one member.
         last_failed_at: Of the member that failed last.
+        newest: The highest row number.
     """
 
     error: str
@@ -141,6 +142,7 @@ class ErrorGroup:
     count: int
     example: str | None
     last_failed_at: datetime
+    newest: int
 
 
 @dataclass(frozen=True, slots=True)

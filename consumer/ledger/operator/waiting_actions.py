@@ -16,6 +16,7 @@ from __future__ import annotations
 
 import uuid
 from collections.abc import Sequence
+from datetime import datetime
 from typing import LiteralString, NamedTuple
 
 from consumer.ledger.dead_letters import GIVEN_UP
@@ -32,6 +33,7 @@ class WaitingRow(NamedTuple):
     Attributes:
         is_given_up: It is dead, and only awaits the `on_dead` callback.
         is_done: The ledger has a final outcome for its event.
+        is_released: It may be applied without its missing versions.
     """
 
     number: int
@@ -39,6 +41,9 @@ class WaitingRow(NamedTuple):
     is_blocked: bool
     is_given_up: bool
     is_done: bool
+    is_due: bool
+    is_released: bool
+    last_failed_at: datetime
 
 
 class WaitingActions(ConsumerQueries):
@@ -49,7 +54,8 @@ class WaitingActions(ConsumerQueries):
         statement = f"""
             SELECT id, {_IS_LEASED}, {IS_BLOCKED}, dead_letter IS NOT NULL, coalesce((
                 SELECT outcome <> 'waiting' FROM {{processed_messages}} p
-                WHERE p.consumer = f.consumer AND p.event_id = f.event_id), false)
+                WHERE p.consumer = f.consumer AND p.event_id = f.event_id), false),
+                coalesce(next_attempt_at <= clock_timestamp(), false), past_gap, last_failed_at
             FROM {{message_failures}} f WHERE consumer = %s AND id = ANY (%s::bigint[])
         """
         if lock:

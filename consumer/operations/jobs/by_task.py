@@ -78,7 +78,8 @@ class JobFilter:
 
     Attributes:
         statuses: A subset of `CANCELLABLE`.
-        added_by_ms, through: The latest enqueue time of a queued job, and the highest number of a waiting job.
+        added_by_ms, through: The latest enqueue time of a queued job, and the highest number of a waiting job. A job
+            that was delayed at that time is selected only if `statuses` includes ``delayed``.
         recorded_by: The latest recording time of a job in the outbox, by its database's clock.
     """
 
@@ -131,12 +132,15 @@ def select(
         connection, store = outbox or (admin.connection, Store(configured_schema("OUTBOX_SCHEMA")))
         recorded = read_outbox(connection, store, admin.lists, queue, wanted.type, wanted.recorded_by)
     found: dict[str, tuple[str, str]] = {}
+    due_by_ms = None if "delayed" in statuses else wanted.added_by_ms
     for status in statuses:
-        types = admin.lists.bulk.types(queue, status, wanted.added_by_ms)
+        types = admin.lists.bulk.types(queue, status, wanted.added_by_ms, due_by_ms)
         found.update((job_id, (type, status)) for job_id, type in types.items() if wanted.type in (None, type))
     outcomes = admin.outcomes(queue, found.keys() | recorded.jobs.keys())
     leftovers = [job_id for job_id in found if JOB_STATUS.get(outcomes.get(job_id)) == "cancelled"]
     unlisted = {job_id: job for job_id, job in recorded.jobs.items() if job_id not in found and job_id not in outcomes}
+    if due_by_ms is not None:
+        unlisted = {job_id: (type, status) for job_id, (type, status) in unlisted.items() if status != "delayed"}
     found |= _with_status_in_redis(admin, queue, unlisted)
     consumer = admin.ledger_name(queue)
     jobs = {job_id: (consumer, *job) for job_id, job in found.items() if job_id not in outcomes}

@@ -32,7 +32,7 @@ class OutboxJobs:
 def read_outbox(
     connection: Connection, store: Store, lists: ListTransport, queue: str, type: str | None, until: datetime | None
 ) -> OutboxJobs:
-    """Return the jobs that were recorded by `until`.
+    """Return the jobs that were recorded by `until`, with the status that they had or would have had then.
 
     Raises:
         TransportError: Redis is unavailable.
@@ -44,7 +44,8 @@ def read_outbox(
         identity = store.epochs.identity(connection)
     except (errors.UndefinedTable, errors.InsufficientPrivilege) as error:
         return OutboxJobs({}, _warning(queue, f"the outbox cannot be read ({error.diag.message_primary})"))
-    jobs = {job_id: (its_type, _status(run_at)) for job_id, its_type, run_at in rows}
+    now = until or datetime.now(UTC)
+    jobs = {job_id: (its_type, _status(run_at, now)) for job_id, its_type, run_at in rows}
     others = [
         outbox_of(stream) or "unnamed"
         for stream, owner in lists.owners(_active_streams(lists, topic)).items()
@@ -66,9 +67,9 @@ def _active_streams(lists: ListTransport, topic: str) -> list[str]:
     ]
 
 
-def _status(run_at: str | None) -> str:
+def _status(run_at: str | None, now: datetime) -> str:
     with suppress(ValueError, TypeError):  # the queue also takes a malformed time as due
-        if run_at and datetime.fromisoformat(run_at) > datetime.now(UTC):
+        if run_at and datetime.fromisoformat(run_at) > now:
             return "delayed"
     return "ready"
 

@@ -39,12 +39,16 @@ class BulkJobs:
         """Return Unix time by the clock of the queue's server."""
         return int(float(self._scripts.on_queue(next(iter(self.streams(queue))), INSPECT, "state")[-1]))
 
-    def types(self, queue: str, status: str, added_by_ms: int | None = None) -> dict[str, str]:
+    def types(
+        self, queue: str, status: str, added_by_ms: int | None = None, due_by_ms: int | None = None
+    ) -> dict[str, str]:
         """Return the type of each job that has a status, by ID. Each outbox's jobs are in listing order.
 
         Args:
             added_by_ms: Omit jobs that were enqueued after this result of `now_ms`.
+            due_by_ms: Omit jobs that were still delayed at this result of `now_ms`.
         """
+        bounds = ["" if bound is None else bound for bound in (added_by_ms, due_by_ms)]
         types: dict[str, str] = {}
         for stream in self.streams(queue):
             for priority in ("high", "normal", "low") if status == "ready" else ("",):
@@ -53,7 +57,7 @@ class BulkJobs:
                 has_more = True
                 while has_more:
                     skip = len(chunks) * _SCAN_JOBS
-                    arguments = status, priority, skip, _SCAN_JOBS, "" if added_by_ms is None else added_by_ms
+                    arguments = status, priority, skip, _SCAN_JOBS, *bounds
                     has_more, ids, names = self._scripts.on_queue(stream, INSPECT, "types", *arguments)
                     chunks.append(zip(_parse(ids), _parse(names), strict=True))
                 for chunk in reversed(chunks):
