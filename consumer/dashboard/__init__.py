@@ -10,6 +10,10 @@ or diagnostics of their own. Requires the `dashboard` extra.
 - `security`: request checks and security headers.
 - `payloads`: withholds payloads from the users who are denied them.
 - `status`, `events`, `consumers`, `dead_letters`, `jobs`: the pages.
+- `actions`: the rule that binds every action to what its page showed.
+- `failure_actions`: the actions on dead letters and waiting events.
+- `search`: their filters.
+- `idle`: the reason that a consumer runs nothing.
 - `errors`: error pages.
 - `sources`, `cache`: status queries, their cached results and their history.
 - `database`: the consumers' databases, for pages that query PostgreSQL directly.

@@ -4,18 +4,20 @@ from __future__ import annotations
 
 import uuid
 from dataclasses import dataclass
+from datetime import datetime
 from functools import partial
 from typing import Final
 
 import psycopg
-from flask import Blueprint, flash, redirect, render_template, request, url_for
+from flask import Blueprint, flash, render_template, request, url_for
 from flask.typing import ResponseReturnValue
 
-from consumer.dashboard import summary
+from consumer.dashboard import actions, summary
 from consumer.dashboard.cache import CachedQuery
 from consumer.dashboard.charts import bar_chart
 from consumer.dashboard.database import QUERY_TIMEOUT_SECONDS, ConsumerDatabases, ConsumerElsewhere
-from consumer.dashboard.formatting import position
+from consumer.dashboard.formatting import position, posted_time
+from consumer.dashboard.idle import Idle, IdleConsumers, report_idle
 from consumer.dashboard.payloads import redact
 from consumer.dashboard.security import acting_user
 from consumer.ledger import Connection, Operations, Selection
@@ -48,7 +50,8 @@ _CHART_MAX_AGE_SECONDS: Final = 30.0
 class Details:
     """What a consumer's own database says about it. `waiting` and `groups` omit the events behind a blocked key."""
 
-    pause: Pause | None
+    read_at: datetime
+    idle: Idle | None
     groups: list[ErrorGroup]
     waiting: list[FailedMessage]
     blocked: list[BlockedKey]
@@ -59,6 +62,7 @@ def create_blueprint(
     databases: ConsumerDatabases,
     snapshot: CachedQuery[StatusSnapshot],
     worker_reports: CachedQuery[list[WorkerReport]],
+    idle_consumers: IdleConsumers,
 ) -> Blueprint:
     """Create the blueprint for ``/consumers``."""
     blueprint = Blueprint("consumers", __name__, url_prefix="/consumers")
@@ -84,7 +88,7 @@ def create_blueprint(
         state, details, counts, errors = summary.states(status.value).get(name), None, None, []
         by_minute = request.args.get("chart") == "hour"
         try:
-            details = _read_details(databases, name, after, offset)
+            details = _read_details(databases, idle_consumers, name, after, offset)
         except (psycopg.Error, OutboxError) as error:
             if state is None and isinstance(error, ConsumerElsewhere):
                 raise
@@ -120,16 +124,31 @@ def create_blueprint(
             bar_chart=bar_chart,
         )
 
-    @blueprint.post("/<any(pause, resume):action>")
-    def change(action: str) -> ResponseReturnValue:
+    @blueprint.post("/pause")
+    def pause() -> ResponseReturnValue:
         name, reason = request.form.get("name", ""), request.form.get("reason")
         with databases.open(name) as (connection, operations):
-            changed = set_paused(connection, operations, paused=action == "pause", by=acting_user(), reason=reason)
-        if changed:
-            flash(f"{'Paused' if action == 'pause' else 'Resumed'} consumer {name}.")
+            is_changed = set_paused(connection, operations, paused=True, by=acting_user(), reason=reason)
+        if is_changed:
+            flash(f"Paused consumer {name}.")
         else:
-            flash(f"Consumer {name} was {'already' if action == 'pause' else 'not'} paused.", "warning")
-        return redirect(url_for(".consumer", name=name) if "from_page" in request.form else url_for(".overview"), 303)
+            flash(f"Consumer {name} had already been paused.", "warning")
+        return actions.go_back(url_for(".overview"))
+
+    @blueprint.post("/resume")
+    def resume() -> ResponseReturnValue:
+        """End the pause that the page showed. A later one has another reason, which the user has not seen."""
+        name = request.form.get("name", "")
+        paused_at = posted_time("paused_at") or actions.refuse_unbound()
+        with databases.open(name) as (connection, operations):
+            is_changed = Pauses(name, operations.schema).end(connection, paused_at)
+            idle = idle_consumers.find(connection, operations.schema, name)
+        if is_changed:
+            flash(f"Resumed consumer {name}.")
+        else:
+            flash(f"Consumer {name} had already been resumed.", "warning")
+        report_idle(idle)
+        return actions.go_back(url_for(".overview"))
 
     @blueprint.post("/<name>/run")
     def run_schedule(name: str) -> ResponseReturnValue:
@@ -141,10 +160,11 @@ def create_blueprint(
             if type not in stored or not stored[type].is_described:
                 flash("No run was added, because the schedule has been removed.", "warning")
             elif queries.run_now(connection, type, now, previous):
-                flash(f"Added a run of {type}. It starts as soon as a worker is free.")
+                flash(f"Added a run of {type}.")
+                report_idle(idle_consumers.find(connection, operations.schema, name))
             else:
                 flash(f"A run of {type} has already been added.", "warning")
-        return redirect(url_for(".consumer", name=name), 303)
+        return actions.go_back(url_for(".consumer", name=name))
 
     return blueprint
 
@@ -172,13 +192,17 @@ def _read_pauses(connection: Connection, schema: str) -> dict[str, Pause | None]
     return {**dict.fromkeys(Operations("", schema).registered_consumers(connection)), **list_pauses(connection, schema)}
 
 
-def _read_details(databases: ConsumerDatabases, name: str, after: int, offset: int) -> Details:
+def _read_details(
+    databases: ConsumerDatabases, idle_consumers: IdleConsumers, name: str, after: int, offset: int
+) -> Details:
     with databases.open(name) as (connection, operations), response_timeout(connection, QUERY_TIMEOUT_SECONDS):
+        read_at = operations.now(connection)
         with connection.transaction():
             waiting = list(operations.waiting(connection, Selection(blocked=False, after=after, limit=_ROWS + 1)))
         groups = operations.error_groups(connection, Selection(blocked=False), waiting=True)
         return Details(
-            Pauses(name, operations.schema).current(connection),
+            read_at,
+            idle_consumers.find(connection, operations.schema, name),
             [group for group in groups if group.error != SCHEDULED],  # these jobs have not failed
             waiting,
             operations.blocked_keys(connection, _ROWS + 1, offset),

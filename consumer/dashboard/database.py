@@ -75,6 +75,10 @@ class ConsumerDatabase:
         url = self.settings.database_url.get_secret_value()
         return connections.connect(url, "outbox dashboard", autocommit=True)
 
+    def describe_error(self, error: str) -> str:
+        """Say that this database cannot be read, and why."""
+        return f"Cannot read PostgreSQL database {self.label}: {error}"
+
     def read_names(self) -> set[str] | None:
         """Return its current consumers and the topics of their queues, or None if it has no consumer tables."""
         with self.connect() as connection, connections.response_timeout(connection, QUERY_TIMEOUT_SECONDS):
@@ -160,7 +164,7 @@ class ConsumerDatabases:
                 except psycopg.Error as failure:
                     error = one_line(failure)
             if error:
-                errors.append(f"Cannot read PostgreSQL database {database.label}: {error}")
+                errors.append(database.describe_error(error))
         if errors and not results:
             raise DatabaseUnavailable("; ".join(errors))
         all_available = not errors
@@ -184,6 +188,10 @@ class ConsumerDatabases:
         results, errors = self.query_all(read_current)
         return {name: value for result in results for name, value in result.items()}, errors
 
+    def errors(self) -> list[str]:
+        """Return a message for each database that cannot be read."""
+        return [database.describe_error(names.error) for database, names in self._survey().items() if names.error]
+
     def names(self) -> set[str]:
         """Return the last known consumers of all databases, and the topics of their queues."""
         return {name for result in self._survey().values() for name in result.value or ()}
@@ -204,7 +212,7 @@ class ConsumerDatabases:
                 if name in (database.read_names() or ()):
                     found.append(database)
             except (psycopg.Error, OutboxError) as error:
-                errors.append(f"Cannot read PostgreSQL database {database.label}: {one_line(error)}")
+                errors.append(database.describe_error(one_line(error)))
         if not found:
             raise DatabaseUnavailable("; ".join(errors)) if errors else ConsumerElsewhere(name)
         return found

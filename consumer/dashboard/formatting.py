@@ -122,6 +122,12 @@ def position(parameter: str) -> int | None:
     return None if number is None else max(0, min(number, 2**53))
 
 
+def posted_time(field: str) -> datetime | None:
+    """Return a form field that holds a time with its offset, or None if it holds anything else."""
+    time = request.form.get(field, type=datetime.fromisoformat)
+    return time if time and time.tzinfo else None
+
+
 def _page(rows: Sequence[object], parameter: str, size: int) -> Page:
     """Return the page whose number is in a query parameter, or the last one if the list has become shorter."""
     last = max(1, -(-len(rows) // size))

@@ -15,10 +15,11 @@ from flask import Blueprint, abort, flash, redirect, render_template, request, u
 from flask.typing import ResponseReturnValue
 from werkzeug.exceptions import HTTPException
 
-from consumer.dashboard import summary
+from consumer.dashboard import actions, summary
 from consumer.dashboard.cache import CachedQuery
 from consumer.dashboard.database import ConsumerDatabases, ConsumerElsewhere
 from consumer.dashboard.formatting import position
+from consumer.dashboard.idle import Idle, IdleConsumers
 from consumer.dashboard.security import require_write_access
 from consumer.ledger import Operations
 from consumer.ledger.operator.inspection import schedules
@@ -48,7 +49,9 @@ _ACTION_SECONDS: Final = 10.0
 _LIVE_JOBS: Final = 25_000
 
 
-def create_blueprint(databases: ConsumerDatabases, snapshot: CachedQuery[StatusSnapshot]) -> Blueprint:
+def create_blueprint(
+    databases: ConsumerDatabases, snapshot: CachedQuery[StatusSnapshot], idle_consumers: IdleConsumers
+) -> Blueprint:
     """Create the blueprint for ``/jobs``."""
     blueprint = Blueprint("jobs", __name__, url_prefix="/jobs")
 
@@ -69,6 +72,7 @@ def create_blueprint(databases: ConsumerDatabases, snapshot: CachedQuery[StatusS
             totals = {each: by_task[task] if task else by_task.total() for each, by_task in counts.items()}
             status = status or _default_status(totals)
             jobs, after = contents.page(status, task, position("after") or 0, _PAGE_SIZE)
+            idle = _find_idle(idle_consumers, admin, queue) if has_ledger else None
         return render_template(
             "jobs.html",
             queue=queue,
@@ -83,6 +87,7 @@ def create_blueprint(databases: ConsumerDatabases, snapshot: CachedQuery[StatusS
             cancellable=CANCELLABLE if has_ledger and not admin.redis_error else (),
             listed=jobs,
             after=after,
+            idle=idle,
             redis_error=admin.redis_error,
         )
 
@@ -92,6 +97,7 @@ def create_blueprint(databases: ConsumerDatabases, snapshot: CachedQuery[StatusS
         with _open_queue(databases, queue, needs_consumer=False) as (admin, has_ledger):
             details = _find_job(admin, queue, id)
             task = details.type or _scheduled_task(admin, id)
+            idle = _find_idle(idle_consumers, admin, queue) if has_ledger else None
         return render_template(
             "job.html",
             task=task,
@@ -103,6 +109,7 @@ def create_blueprint(databases: ConsumerDatabases, snapshot: CachedQuery[StatusS
             consumer=next(iter(details.outcomes), min(admin.owners[queue], default=None)),
             redis_error=admin.redis_error,
             payload=payload,
+            idle=idle,
         )
 
     @blueprint.get("/<queue>/<uuid:id>/cancel")
@@ -112,7 +119,7 @@ def create_blueprint(databases: ConsumerDatabases, snapshot: CachedQuery[StatusS
             details = _find_job(admin, queue, id)
         status = status_of(details)
         counts = Counter([(details.type, status)] if status in CANCELLABLE else [])
-        return render_template("cancel.html", queue=queue, counts=counts, search={}, ids=())
+        return render_template("cancel.html", queue=queue, counts=counts, search={}, ids=(), job_id=id)
 
     @blueprint.post("/<queue>/<uuid:id>/cancel")
     def cancel_job(queue: str, id: uuid.UUID) -> ResponseReturnValue:
@@ -120,8 +127,11 @@ def create_blueprint(databases: ConsumerDatabases, snapshot: CachedQuery[StatusS
             details = _find_job(admin, queue, id)
             consumer = next(iter(details.outcomes), admin.ledger_name(queue))
             result = cancel(admin.connection, Operations(consumer, admin.schema), admin.lists, queue, id)
-        _report(Counter([result.status]))
-        return redirect(url_for(".list_jobs", queue=queue), 303)
+        if status_of(details) == "cancelled":
+            actions.report_earlier(1, "job", "been cancelled")
+        else:
+            _report(Counter([result.status]))
+        return actions.go_back(url_for(".list_jobs", queue=queue))
 
     @blueprint.get("/<queue>/cancel")
     def confirm_many(queue: str) -> ResponseReturnValue:
@@ -140,25 +150,23 @@ def create_blueprint(databases: ConsumerDatabases, snapshot: CachedQuery[StatusS
     def cancel_many(queue: str) -> ResponseReturnValue:
         wanted, results = _filter(), Counter[str]()
         if None in (wanted.added_by_ms, wanted.through, wanted.recorded_by):
-            abort(400, "Nothing was changed. Open the queue's page and select the jobs again.")
+            actions.refuse_unbound()
         with _open_queue(databases, queue, needs_consumer=True) as (admin, _):
-            selected, recorded_by = _select(databases, admin, queue, wanted)
+            selected, _ = _select(databases, admin, queue, wanted)
+            actions.confirm_again_if_more(len(selected), _confirmation_url(queue))
             deadline = clock.monotonic() + _ACTION_SECONDS
             for batch in cancel_selected(admin, selected):
                 results += batch
                 if clock.monotonic() > deadline:
                     break
         _report(results)
+        actions.report_earlier(actions.shown_count() - len(selected), "job", "been cancelled, or had left this list")
         if results.total() < len(selected):
             flash("The time limit was reached. Confirm again to cancel the rest.", "warning")
-            rest = _search()
-            rest.update(
-                added_by=wanted.added_by_ms, through=wanted.through, recorded_by=recorded_by, id=sorted(wanted.ids)
-            )
-            return redirect(url_for(".confirm_many", queue=queue, **rest), 303)
+            return redirect(_confirmation_url(queue), 303)
         if selected.warning:
             flash(selected.warning, "warning")
-        return redirect(url_for(".list_jobs", queue=queue, **_search()), 303)
+        return actions.go_back(url_for(".list_jobs", queue=queue, **_search()))
 
     return blueprint
 
@@ -218,6 +226,19 @@ def _select(databases: ConsumerDatabases, admin: JobAdmin, queue: str, wanted: J
     return selected, round(recorded_by.timestamp() * 1e6)
 
 
+def _confirmation_url(queue: str) -> str:
+    """Return the URL that confirms the posted selection again, within the same bounds."""
+    names = ("status", "type", "id", "added_by", "through", "recorded_by", "back")
+    query: dict[str, Any] = {name: request.form.getlist(name) for name in names}
+    return url_for(".confirm_many", queue=queue, **query)
+
+
+def _find_idle(idle_consumers: IdleConsumers, admin: JobAdmin, queue: str) -> Idle | None:
+    """Return why a consumer of the queue runs nothing, unless another one can run its jobs."""
+    found = [idle_consumers.find(admin.connection, admin.schema, name) for name in sorted(admin.owners[queue])]
+    return found[0] if found and all(found) else None
+
+
 def _find_job(admin: JobAdmin, queue: str, id: uuid.UUID) -> JobDetails:
     (job,) = admin.find_jobs([str(id)], sorted(admin.owners[queue]), [queue], unseen=True)
     return job or abort(404)
@@ -258,4 +279,5 @@ def _filter() -> JobFilter:
 
 
 def _report(results: Counter[str]) -> None:
-    flash(describe_cancellations(results) + ".", "ok" if results["cancelled"] == results.total() else "warning")
+    if results:
+        flash(describe_cancellations(results) + ".", "ok" if results["cancelled"] == results.total() else "warning")

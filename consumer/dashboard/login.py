@@ -1,6 +1,6 @@
 """The token login of `outbox dashboard`.
 
-* Logging in with the token sets a signed cookie, valid for 12 hours or until the process exits.
+* Logging in with the token begins a session, which ends at logout, after 12 hours, or when the process exits.
 * Requests with an unknown Host name are rejected, which prevents DNS rebinding.
 """
 
@@ -10,6 +10,7 @@ import hmac
 import ipaddress
 import secrets
 import threading
+import time
 from collections import OrderedDict
 from datetime import timedelta
 from urllib.parse import urlsplit
@@ -17,6 +18,7 @@ from urllib.parse import urlsplit
 from flask import Flask, abort, g, redirect, render_template, request, session, url_for
 from flask.typing import ResponseReturnValue
 
+from consumer.dashboard.security import is_refresh
 from outbox import clock
 from outbox.settings import DashboardSettings
 
@@ -64,10 +66,37 @@ class LoginRateLimiter:
         return [at for at in self._failures.get(address, ()) if at > since]
 
 
+class Sessions:
+    """The sessions that have not ended. A cookie only names one, so a copy of it ends with the original."""
+
+    def __init__(self) -> None:
+        self._expiries: dict[str, float] = {}  # in Unix time, which also passes while a laptop sleeps
+        self._lock = threading.Lock()
+
+    def begin(self) -> str:
+        """Return the ID of a new session, and forget the expired ones."""
+        session_id = secrets.token_urlsafe()
+        now = time.time()
+        with self._lock:
+            self._expiries = {each: expiry for each, expiry in self._expiries.items() if expiry > now}
+            self._expiries[session_id] = now + _SESSION_LIFETIME.total_seconds()
+        return session_id
+
+    def is_active(self, session_id: str) -> bool:
+        """Return whether a session has begun and has not ended."""
+        return time.time() < self._expiries.get(session_id, 0)
+
+    def end(self, session_id: str) -> None:
+        """End a session, if it is active."""
+        with self._lock:
+            self._expiries.pop(session_id, None)
+
+
 def require_login(app: Flask, settings: DashboardSettings, token: str) -> None:
     """Install the login check and the login and logout routes on `app`. Whoever logs in has write access."""
     public_url = urlsplit(settings.dashboard_url or "")
     limiter = LoginRateLimiter()
+    sessions = Sessions()
     app.config.update(
         SECRET_KEY=secrets.token_bytes(32),
         SESSION_COOKIE_NAME=f"outbox_dashboard_{settings.dashboard_port}",  # cookies are not scoped by port
@@ -78,20 +107,28 @@ def require_login(app: Flask, settings: DashboardSettings, token: str) -> None:
         SESSION_REFRESH_EACH_REQUEST=False,  # a late response could otherwise undo a logout
     )
 
+    def is_logged_in() -> bool:
+        return sessions.is_active(session.get("id", ""))
+
+    def log_out() -> None:
+        sessions.end(session.get("id", ""))
+        session.clear()
+
     @app.before_request
     def check_request() -> ResponseReturnValue | None:
         if not _is_allowed_host(request.host, public_url.hostname):
             abort(421)
         if request.endpoint in _PUBLIC_ENDPOINTS:
             return None
-        if not session.get("authenticated"):
+        if not is_logged_in():
             if request.method != "GET":
                 abort(401)
             if request.headers.get("Sec-Fetch-Site") == "cross-site":
                 # Cross-site navigation omits the SameSite cookie. The browser sends it when this page reloads itself.
                 return render_template("reload.html")
             next_url = "/" + request.url.removeprefix(request.host_url)  # preserves escapes, such as of newlines
-            if request.endpoint and len(next_url) <= _MAX_NEXT_URL_LENGTH:
+            is_page = request.endpoint and not is_refresh()
+            if is_page and len(next_url) <= _MAX_NEXT_URL_LENGTH:
                 session["next_url"] = next_url
             return redirect(url_for("login"), 303)
         g.access = "write"
@@ -102,7 +139,7 @@ def require_login(app: Flask, settings: DashboardSettings, token: str) -> None:
     def login() -> ResponseReturnValue:
         submitted = request.form.get("token") or request.args.get("token")
         if submitted is None:
-            return redirect(url_for("overview"), 303) if session.get("authenticated") else render_template("login.html")
+            return redirect(url_for("overview"), 303) if is_logged_in() else render_template("login.html")
         address = request.remote_addr or ""
         if (wait := limiter.wait_seconds(address)) > 0:
             page = render_template(
@@ -113,13 +150,14 @@ def require_login(app: Flask, settings: DashboardSettings, token: str) -> None:
             limiter.record_failure(address)
             return render_template("login.html", error="Invalid token."), 403
         next_url = session.get("next_url")
-        session.clear()
-        session["authenticated"] = session.permanent = True
+        log_out()
+        session["id"] = sessions.begin()
+        session.permanent = True
         return redirect(next_url or url_for("overview"), 303)
 
     @app.post("/logout")
     def logout() -> ResponseReturnValue:
-        session.clear()
+        log_out()
         return redirect(url_for("login"), 303)
 
 

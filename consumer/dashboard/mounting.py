@@ -21,8 +21,8 @@ _log = Logger("consumer.dashboard.server")
 _MIN_KEY_LENGTH: Final = 32
 _ACCESS: Final = "outbox.dashboard.access"
 
-_Access = Literal["read", "write", "read:hide-payloads", "write:hide-payloads"]
-_ANSWERS: Final = '"read", "write" or None, or "read:hide-payloads" or "write:hide-payloads"'
+_Access = Literal["read", "write", "read:payloads", "write:payloads"]
+_ANSWERS: Final = '"read", "write", "read:payloads", "write:payloads" or None'
 
 
 class _CsrfCookie(SecureCookieSessionInterface):
@@ -49,8 +49,8 @@ def wsgi_app(
         secret_key: Signs the CSRF cookie. At least 32 random characters, the same on every instance. It can be the
             application's own key, because the dashboard derives another from it.
         authorize: Called with the WSGI environment of every request. Returns ``"read"``, ``"write"``, or None to deny
-            access. ``"read:hide-payloads"`` and ``"write:hide-payloads"`` grant the same access without payloads and
-            error messages. It can set ``environ["REMOTE_USER"]``, which is recorded with a pause.
+            access. ``"read:payloads"`` and ``"write:payloads"`` grant the same access with payloads and error
+            messages. It can set ``environ["REMOTE_USER"]``, which is recorded with a pause.
         settings: Default: from the environment, as for `outbox dashboard`. The token, host, port and URL are unused.
 
     Raises:
@@ -74,9 +74,9 @@ def wsgi_app(
 
     @app.before_request
     def grant_access() -> None:
-        access, _, restriction = request.environ[_ACCESS].partition(":")
+        access, _, suffix = request.environ[_ACCESS].partition(":")
         g.access = access
-        g.hides_payloads = bool(restriction)
+        g.hides_payloads = suffix != "payloads"
 
     add_pages(app, settings or DashboardSettings(), consumer_schema_name())
 

@@ -17,6 +17,7 @@ from typing import Any, Final, TypeVar, cast
 from flask import Flask, abort, before_render_template, g, request
 
 from consumer.ledger.operator.selection import ErrorGroup, FailedMessage, Selection
+from outbox.errors import SettingsError
 from outbox.extension import FailureRecord, PastFailure
 from outbox.operations import Overview
 from outbox.transport import JobState
@@ -47,9 +48,9 @@ def withhold_payloads(app: Flask, *, from_everyone: bool) -> None:
 
 
 def check_selection(selection: Selection) -> None:
-    """Abort with 403 if a selection would search text that is withheld from the current user."""
+    """Raise `SettingsError` if a selection would search text that is withheld from the current user."""
     if hides_payloads() and selection.searches_messages:
-        abort(403, "Your access to this dashboard does not include error messages. Search for an error class instead.")
+        raise SettingsError("error: must be an error class, because your access does not include error messages")
 
 
 def redact(value: T) -> T:

@@ -24,12 +24,17 @@ _HEADERS = {
     "Cross-Origin-Resource-Policy": "same-origin",
 }
 #: Endpoints that accept a POST without write access.
-_SESSION_ENDPOINTS = frozenset({"login", "logout"})
+SESSION_ENDPOINTS = frozenset({"login", "logout"})
 
 
 def is_read_only() -> bool:
     """Return whether the current request may not change anything."""
     return bool(g.get("access") != "write")
+
+
+def is_refresh() -> bool:
+    """Return whether an open page has sent the request by itself. It must not change the session of other tabs."""
+    return "X-Refresh" in request.headers
 
 
 def require_write_access() -> None:
@@ -58,7 +63,7 @@ def protect(app: Flask, *, read_only: bool) -> None:
             g.access = "read"
         if request.method in ("GET", "HEAD"):
             return
-        if request.endpoint not in _SESSION_ENDPOINTS:
+        if request.endpoint not in SESSION_ENDPOINTS:
             require_write_access()
         # A site on a sibling domain can plant a cookie and thereby know a valid token.
         if request.headers.get("Sec-Fetch-Site") in ("same-site", "cross-site"):

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from contextlib import closing
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import partial
 
 from consumer.dashboard import summary
@@ -50,6 +50,16 @@ def _read_workers(settings: DashboardSettings) -> list[WorkerReport]:
         return WorkerRegistry(servers, settings.key_prefix).read()
 
 
+def _with_readable_pauses(snapshot: rates.StatusSnapshot) -> rates.StatusSnapshot:
+    """Give the time of each pause the format of the pages' tables, because states and problems quote it."""
+    consumers = [
+        replace(each, paused_at=each.paused_at.replace("T", " ").replace("Z", " UTC")) if each.paused_at else each
+        for each in snapshot.found.status.consumers
+    ]
+    status = replace(snapshot.found.status, consumers=consumers)
+    return replace(snapshot, found=replace(snapshot.found, status=status))
+
+
 class StatusCache:
     """The cached queries that all requests share. Each new snapshot adds a sample to `history`."""
 
@@ -61,6 +71,6 @@ class StatusCache:
         self.findings = CachedQuery(sources.findings, max_age_seconds=60)
 
     def _take_snapshot(self) -> rates.StatusSnapshot:
-        snapshot = self._sources.snapshot(self.snapshot.cached)
+        snapshot = _with_readable_pauses(self._sources.snapshot(self.snapshot.cached))
         self.history.add({stage.name: stage.count for stage in summary.stages(snapshot) if stage.count is not None})
         return snapshot

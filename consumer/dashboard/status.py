@@ -14,6 +14,7 @@ from consumer.dashboard.sources import StatusCache
 from outbox.diagnostics.judge.losses import repaired_losses
 from outbox.envelope import QUEUE_PREFIX, is_queue
 from outbox.operations import Status
+from outbox.text.formatting import plain
 
 #: Maximum topics on the overview.
 _OVERVIEW_TOPICS = 10
@@ -71,12 +72,22 @@ def register_status_pages(app: Flask, cache: StatusCache, databases: ConsumerDat
 
     @app.get("/workers")
     def workers() -> ResponseReturnValue:
-        result, status = cache.workers.get(), _latest_status(cache)
+        result = cache.workers.get()
+        snapshot = cache.snapshot.get()
+        status = snapshot.value.found.status if snapshot.value else None
         listed = result.value or []
         if status and not status.has_outbox:  # the other workers on this Redis belong to other services
             own = {each.name for each in status.consumers} | databases.names()
             listed = [worker for worker in listed if worker.consumer in own]
-        return render_template("workers.html", result=result, workers=listed, queue_prefix=QUEUE_PREFIX)
+        paused = {name: state for name, state in summary.states(snapshot.value).items() if state.state == "paused"}
+        return render_template(
+            "workers.html", result=result, snapshot=snapshot, workers=listed, paused=paused, queue_prefix=QUEUE_PREFIX
+        )
+
+    @app.get("/outages")
+    def outages() -> ResponseReturnValue:
+        """Name the unavailable databases, for the pages that do not refresh themselves."""
+        return [plain(error) for error in databases.errors()]
 
     @app.get("/doctor")
     def doctor() -> ResponseReturnValue:

@@ -1,7 +1,12 @@
-// Polls the current page and patches the DOM in place, which avoids flicker and preserves focus and open details.
-// It pauses while the user selects rows, so that a selection never moves to other jobs.
+// Keeps an open page truthful. A live page is polled and patched in place, which avoids flicker and preserves focus and
+// open details. Any other page only asks for outages. While either request fails, a message gives the age of the data.
 (() => {
   const POLL_INTERVAL_MS = 2000;
+  const TIMEOUT_MS = 10000; // longer than the server waits for PostgreSQL, whose error is more useful
+  const main = document.querySelector("main");
+  const outage = document.querySelector("#outage");
+  let title = document.title;
+  let updatedAt = Date.now();
 
   function patch(old, fresh) {
     if (old.nodeType !== fresh.nodeType || old.nodeName !== fresh.nodeName || old.id !== fresh.id) {
@@ -23,26 +28,69 @@
     oldChildren.slice(freshChildren.length).forEach((child) => child.remove());
   }
 
-  async function refresh() {
-    const main = document.querySelector("main");
-    if (!main.hasAttribute("data-live")) return; // a queue has grown too large
-    const isSelecting = () => main.querySelector("input:checked, select:focus");
-    if (!document.hidden && !isSelecting()) {
-      try {
-        const response = await fetch(main.dataset.live || location.href, { cache: "no-store", redirect: "manual" });
-        // Logged out. The login page may be on another site, which only a navigation can reach.
-        if (response.type === "opaqueredirect" || [401, 403].includes(response.status)) return location.reload();
-        const page = new DOMParser().parseFromString(await response.text(), "text/html");
-        const fresh = page.querySelector("main");
-        if (!response.ok) throw new Error(page.title);
-        if (!isSelecting()) patch(main, fresh);
-        document.title = page.title;
-        document.body.classList.remove("stale");
-      } catch {
-        document.body.classList.add("stale"); // dims the outdated data
-      }
+  async function request(url) {
+    const options = { cache: "no-store", redirect: "manual", headers: { "X-Refresh": "1" } };
+    try {
+      const response = await fetch(url, { ...options, signal: AbortSignal.timeout(TIMEOUT_MS) });
+      // Logged out. The login page may be on another site, which only a navigation can reach.
+      if (response.type === "opaqueredirect" || [401, 403].includes(response.status)) location.reload();
+      return { ok: response.ok, status: response.status, text: await response.text() };
+    } catch {
+      throw new Error("The dashboard is not responding");
     }
-    setTimeout(refresh, POLL_INTERVAL_MS);
   }
-  setTimeout(refresh, POLL_INTERVAL_MS);
+
+  async function update() {
+    const response = await request(main.dataset.live || location.href);
+    const page = new DOMParser().parseFromString(response.text, "text/html");
+    const fresh = page.querySelector("main");
+    if (!response.ok || !fresh) throw new Error(page.querySelector("#error")?.textContent || unexpected(response));
+    if (main.querySelector("input:checked, select:focus")) return; // a selection must not move to other rows
+    patch(main, fresh);
+    title = page.title;
+    updatedAt = Date.now();
+  }
+
+  async function checkOutages() {
+    const response = await request(outage.dataset.url);
+    if (!response.ok) throw new Error(unexpected(response));
+    const [error] = JSON.parse(response.text);
+    if (error) throw new Error(error);
+  }
+
+  function unexpected(response) {
+    return `The dashboard answered with HTTP status ${response.status}`;
+  }
+
+  function describeAge() {
+    const seconds = Math.round((Date.now() - updatedAt) / 1000);
+    return seconds < 120 ? `${seconds} s` : `${Math.round(seconds / 60)} min`;
+  }
+
+  function showOutage(error) {
+    const cause = outage.querySelector(".cause");
+    const text = error.message.replace(/[.?]?$/, ".");
+    outage.hidden = false;
+    if (cause.textContent !== text) cause.textContent = text; // a screen reader announces each change
+    outage.querySelector(".age").textContent = `The data on this page is ${describeAge()} old.`;
+    document.body.classList.add("stale");
+    document.title = "Status unavailable · outbox";
+    const headline = main.querySelector(".headline");
+    if (headline) Object.assign(headline, { textContent: "Status unavailable", className: "headline error" });
+  }
+
+  function hideOutage() {
+    outage.hidden = true;
+    document.body.classList.remove("stale");
+    document.title = title;
+  }
+
+  async function poll() {
+    // The overview's title gives the status even while its tab is in the background.
+    if (!document.hidden || main.querySelector(".headline")) {
+      await (main.hasAttribute("data-live") ? update() : checkOutages()).then(hideOutage, showOutage);
+    }
+    setTimeout(poll, POLL_INTERVAL_MS);
+  }
+  setTimeout(poll, POLL_INTERVAL_MS);
 })();

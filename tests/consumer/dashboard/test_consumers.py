@@ -18,42 +18,30 @@ from outbox import Event, record
 from tests.consumer.dashboard import example
 from tests.support import loop_clock
 from tests.support.dashboard import UNSAFE_TEXT, client, csrf_field, log_in
+from tests.support.forms import confirm, form, link, messages
 
 
 @pytest.mark.long
 def test_pause_and_resume(database_url: str, dead_letters: psycopg.Connection[Any]) -> None:
     browser = log_in(client(database_url))
-    form = csrf_field(browser.get("/consumers/")) | {"name": "wallet"}
-    assert "/consumers/resume" in browser.post("/consumers/pause", data=form, follow_redirects=True).text
+    page = form(browser.get("/consumers/"), "Pause").send(browser)
+    assert messages(page) == ["Paused consumer wallet."]
     assert list(list_pauses(dead_letters, "public")) == ["wallet"]
-    assert "/consumers/pause" in browser.post("/consumers/resume", data=form, follow_redirects=True).text
+    assert messages(form(page, "Resume").send(browser))[0] == "Resumed consumer wallet."
     assert not list_pauses(dead_letters, "public")
-
-
-@pytest.mark.long
-@pytest.mark.usefixtures("dead_letters")
-def test_pause_and_resume_say_what_changed(database_url: str) -> None:
-    browser = log_in(client(database_url))
-    form = csrf_field(browser.get("/consumers/")) | {"name": "wallet", "from_page": "1"}
-    for action, message in (
-        ("pause", "Paused consumer wallet"),
-        ("pause", "was already paused"),
-        ("resume", "Resumed consumer wallet"),
-        ("resume", "was not paused"),
-    ):
-        assert message in browser.post(f"/consumers/{action}", data=form, follow_redirects=True).text
 
 
 @pytest.mark.long
 def test_refused_requests_change_nothing(database_url: str, dead_letters: psycopg.Connection[Any]) -> None:
     browser, read_only = log_in(client(database_url)), log_in(client(database_url, dashboard_read_only=True))
-    token, page, name = csrf_field(browser.get("/consumers/")), read_only.get("/consumers/"), {"name": "wallet"}
+    token, page = csrf_field(browser.get("/consumers/")), read_only.get("/consumers/")
+    name = {"name": "wallet", "shown": 1}
     assert "/consumers/pause" not in page.text
     responses = [
         client(database_url).post("/consumers/pause", data=token | name),
         read_only.post("/consumers/pause", data=csrf_field(page) | name),
         browser.post("/consumers/pause", data=name),
-        browser.post("/consumers/pause", data=token | {"name": "walet"}),
+        browser.post("/consumers/pause", data=token | name | {"name": "walet"}),
         browser.get("/consumers/pause", query_string=name, follow_redirects=True),
     ]
     assert [response.status_code for response in responses] == [401, 403, 400, 404, 404]
@@ -122,14 +110,10 @@ def test_skipping_a_missing_version_applies_the_later_ones_in_order(database_url
 
     publish(("a", 1), ("a", 4), ("a", 3), ("b", 2))
     browser = log_in(client(database_url))
-    link = re.search(r'href="([^"]+)" aria-label="Skip: key a"', browser.get("/consumers/wallet/").text)[1]
-    form = csrf_field(confirmation := browser.get(link))
-    assert "Release 1 waiting event" in confirmation.text
-    assert (
-        "0 waiting events released"
-        in browser.post("/dead/wallet/skip-gap", data=form | {"id": "1"}, follow_redirects=True).text
-    )  # version 4
-    assert "1 waiting event released" in browser.post(link, data=form, follow_redirects=True).text
+    [refusal] = messages(confirm(browser, "/dead/wallet/skip-gap?id=1"))  # version 4
+    assert refusal.startswith("1 skipped")
+    skip = link(browser.get("/consumers/wallet/"), "Skip: key a")
+    assert "1 waiting event released." in messages(confirm(browser, skip))
     outbox_run(wallet)
     publish(("a", 2))
     assert applied == [("a", 1), ("a", 3), ("a", 4)]
@@ -141,9 +125,9 @@ def test_pause_refreshes_the_cached_status(database_url, dead_letters):
     loop_clock.stop("outbox.diagnostics.cache")  # nothing expires
     snapshots = mock.Mock(side_effect=example.snapshot)
     browser = log_in(client(database_url, sources=replace(example.SOURCES, snapshot=snapshots)))
-    form = csrf_field(browser.get("/consumers/")) | {"name": "wallet"}
+    pause = form(browser.get("/consumers/"), "Pause wallet")
     assert snapshots.call_count == 1
-    browser.post("/consumers/pause", data=form, follow_redirects=True)
+    pause.send(browser)
     assert snapshots.call_count == 2
 
 

@@ -33,5 +33,6 @@ def test_dead_letters_of_one_tenant_are_found_and_discarded(database_url, outbox
     confirmation = browser.get(link(found, "Discard all"))
     remaining = browser.post("/dead/wallet/discard", data=form(confirmation), follow_redirects=True)
     assert "1 dead letter discarded" in remaining.text
-    assert remaining.text.count("tenant=<bdi>") == 1
+    assert "0 of 2 dead letters" in remaining.text
+    assert browser.get("/dead/wallet/").text.count("tenant=<bdi>") == 1
     assert browser.get('/dead/wallet/?context=data="secret"').status_code == 400

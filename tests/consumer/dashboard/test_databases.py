@@ -23,6 +23,7 @@ from outbox.postgres import schema as schemas
 from outbox.settings import DashboardSettings
 from outbox.settings.credentials import source_of
 from tests.support.dashboard import client, csrf_field, log_in
+from tests.support.forms import confirm, form
 from tests.support.probing import refusing_port
 from tests.support.waiting import eventually
 
@@ -65,10 +66,9 @@ def test_actions_reach_the_consumers_database(database_url: str, mailer_url: str
     assert ("/dead/mailer/" in page.text, "incomplete" in page.text) == (True, False)
     assert "unknown recipient" in browser.get("/dead/mailer/").text
     assert "unknown recipient" in browser.get("/jobs/mail/?status=failed").text
-    form = csrf_field(page)
-    browser.post("/dead/mailer/requeue", data=form | {"id": "1"})
-    browser.post("/consumers/pause", data=form | {"name": "mailer"})
-    browser.post(f"/jobs/mail/{ready.id}/cancel", data=form)
+    confirm(browser, "/dead/mailer/requeue?id=1")
+    form(browser.get("/consumers/"), "Pause mailer").send(browser)
+    confirm(browser, f"/jobs/mail/{ready.id}/cancel")
     with psycopg.connect(mailer_url) as connection:
         operations = Operations("mailer", "mail")
         assert [row[0] for row in operations.totals(connection)] == ["waiting"]
@@ -84,7 +84,7 @@ def test_consumer_in_an_unknown_database_is_not_shown_as_empty(database_url: str
     for path in ("/dead/", "/dead/mailer/", "/jobs/mail/?status=failed"):
         page = browser.get(path).text
         assert (SETTING in page, "No dead letters" in page, "No dead jobs" in page) == (True, False, False), path
-    response = browser.post(f"/jobs/mail/{ready.id}/cancel", data=csrf_field(browser.get("/")))
+    response = browser.post(f"/jobs/mail/{ready.id}/cancel", data=csrf_field(browser.get("/")) | {"shown": 1})
     assert (response.status_code, SETTING in response.text) == (404, True)
     assert str(ready.id) in browser.get("/jobs/mail/?status=ready").text
 
@@ -120,7 +120,9 @@ def test_consumer_in_two_databases_is_not_changed(mailer_url: str, database_url:
         browser = log_in(client(database_url, dashboard_consumer_databases=with_schema(mailer_url)))
         page = browser.get("/dead/")
         assert "mailer is in several databases" in page.text
-        assert browser.post("/consumers/resume", data=csrf_field(page) | {"name": "mailer"}).status_code == 409
+        paused_at = list_pauses(connection, "public")["mailer"].paused_at.isoformat()
+        fields = csrf_field(page) | {"name": "mailer", "paused_at": paused_at, "shown": 1}
+        assert browser.post("/consumers/resume", data=fields).status_code == 409
         assert list(list_pauses(connection, "public")) == ["mailer"]
 
 

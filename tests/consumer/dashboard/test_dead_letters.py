@@ -16,6 +16,7 @@ from tests.support.dashboard import (
     failure_counts,
     log_in,
 )
+from tests.support.forms import form
 
 
 @pytest.mark.long
@@ -28,24 +29,20 @@ def test_requeue_and_discard_follow_a_confirmation(database_url: str, dead_lette
     confirmation = browser.get("/dead/wallet/requeue?id=1&id=2")
     assert "Requeue 2 dead letters for wallet?" in confirmation.text
     assert failure_counts(dead_letters) == {"dead": 3}, "the preview must change nothing"
-    form: dict[str, Any] = dict(re.findall(r'type="hidden" name="(\w+)" value="([^"]*)"', confirmation.text)) | {
-        "id": ["1", "2"]
-    }
-    assert browser.post("/dead/wallet/requeue", data=form | {"csrf_token": "forged"}).status_code == 400
+    assert form(confirmation).send(browser, csrf_token="forged").status_code == 400
     assert failure_counts(dead_letters) == {"dead": 3}
-    assert "2 dead letters requeued" in browser.post("/dead/wallet/requeue", data=form, follow_redirects=True).text
+    assert "2 dead letters requeued" in form(confirmation).send(browser).text
     assert failure_counts(dead_letters) == {"dead": 1, "waiting": 2}
     confirmation = browser.get("/dead/wallet/discard?reason=rejected")
     assert "Discard 1 dead letter for wallet?" in confirmation.text
-    form = dict(re.findall(r'type="hidden" name="(\w+)" value="([^"]*)"', confirmation.text))
-    assert "1 dead letter discarded" in browser.post("/dead/wallet/discard", data=form, follow_redirects=True).text
+    assert "1 dead letter discarded" in form(confirmation).send(browser).text
     assert failure_counts(dead_letters) == {"waiting": 2}
 
 
 @pytest.mark.long
 def test_form_without_a_selection_is_rejected(database_url: str, dead_letters: psycopg.Connection[Any]) -> None:
     browser = log_in(client(database_url))
-    response = browser.post("/dead/wallet/discard", data=csrf_field(browser.get("/dead/wallet/")))
+    response = browser.post("/dead/wallet/discard", data=csrf_field(browser.get("/dead/wallet/")) | {"shown": 3})
     assert response.status_code == 400
     assert failure_counts(dead_letters) == {"dead": 3}
 
@@ -62,12 +59,12 @@ def test_payload_is_shown_only_on_request(database_url: str, dead_letters: psyco
 @pytest.mark.long
 def test_read_only_mode_hides_and_rejects_actions(database_url: str, dead_letters: psycopg.Connection[Any]) -> None:
     browser = log_in(client(database_url, dashboard_read_only=True))
-    form = csrf_field(browser.get("/")) | {"id": "1"}
+    fields = csrf_field(browser.get("/")) | {"id": 1, "through": 1, "shown": 1}
     for path in ("/", "/dead/wallet/", "/dead/wallet/1"):
         assert re.findall(r"requeue|discard|method=.post. (?!action=./logout)", browser.get(path).text) == []
     for path in ACTION_PATHS:
         assert browser.get(path).status_code == 403
-        assert browser.post(path, data=form).status_code == 403
+        assert browser.post(path, data=fields).status_code == 403
     assert failure_counts(dead_letters) == {"dead": 3}
 
 
@@ -81,7 +78,7 @@ def test_read_only_role_can_browse_but_not_requeue(database_url: str, dead_lette
         assert "Dead letter 1" in browser.get("/dead/wallet/1").text
         confirmation = browser.get("/dead/wallet/requeue?id=1")
         assert "Requeue 1 dead letter for wallet?" in confirmation.text
-        response = browser.post("/dead/wallet/requeue", data=csrf_field(confirmation) | {"id": "1"})
+        response = form(confirmation).send(browser)
         assert (response.status_code, "privilege" in response.text) == (403, True)
         assert failure_counts(dead_letters) == {"dead": 3}
     finally:

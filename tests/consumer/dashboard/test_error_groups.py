@@ -11,10 +11,11 @@ from contextlib import closing
 import pytest
 from flask.testing import FlaskClient
 
-from consumer.dashboard import dead_letters as pages
+from consumer.dashboard import failure_actions
 from consumer.operations import dead_letters
-from tests.support.dashboard import UNSAFE_TEXT, client, csrf_field, log_in
+from tests.support.dashboard import UNSAFE_TEXT, client, log_in
 from tests.support.dead_letter_commands import DeadLetterCommands
+from tests.support.forms import confirm, form, forms, link, messages
 
 ERRORS = [
     ("KeyError", "KeyError: 'currency' (till.py:14 in sell)"),
@@ -41,70 +42,47 @@ def browser(database_url: str, rows: DeadLetterCommands) -> FlaskClient:
     return log_in(client(database_url))
 
 
-def forms(page: str) -> list[tuple[str, dict[str, str]]]:
-    """Return the action and the hidden fields of each POST form in the page's main element."""
-    found = []
-    for action, body in re.findall(
-        r'<form method="post" class="[^"]*"(?: action="([^"]*)")?>(.*?)</form>', page.split("<main")[-1], re.DOTALL
-    ):
-        fields = re.findall(r'type="hidden" name="(\w+)" value="([^"]*)"', body)
-        found.append((action, {name: html.unescape(value) for name, value in fields}))
-    return found
-
-
-def link(page: str, label: str) -> str:
-    (found,) = re.findall(rf'href="([^"]*)" aria-label="{label}"', page)
-    return html.unescape(found)
-
-
 @pytest.mark.long
-def test_each_group_is_requeued_with_one_click(browser: FlaskClient, rows: DeadLetterCommands) -> None:
-    page = browser.get("/dead/wallet/").text
-    assert page.index("4 dead letters") < page.index("Requeue all") < page.index("by error") < page.index("checkbox")
-    assert ("<script>" in page, "<b>" in page) == (False, False)
+def test_only_a_group_of_one_is_requeued_without_a_confirmation(browser, rows) -> None:
+    page = browser.get("/dead/wallet/")
+    text = page.text
+    assert text.index("4 dead letters") < text.index("Requeue all") < text.index("by error") < text.index("checkbox")
+    assert ("<script>" in text, "<b>" in text) == (False, False)
     remaining = []
-    for action, fields in forms(page):
-        assert browser.post(action, data=fields).location == "/dead/wallet/"
+    for each in forms(page):
+        assert messages(each.send(browser))[0] == "1 dead letter requeued."
         remaining.append(rows.numbers())
-    assert remaining == [[3, 4], [4], []]
+    assert remaining == [[1, 2, 4], [1, 2]]
+    assert messages(confirm(browser, link(page, "Requeue: KeyError at till.py:14")))[0] == "2 dead letters requeued."
 
 
 @pytest.mark.long
 def test_a_group_keeps_the_search(browser: FlaskClient, rows: DeadLetterCommands) -> None:
-    page = browser.get("/dead/wallet/?error=KeyError: 'amount'").text
-    assert "2 of 4 dead letters" in page
-    action, fields = forms(page)[0]
-    assert "1 dead letter requeued" in browser.post(action, data=fields, follow_redirects=True).text
+    page = browser.get("/dead/wallet/?error=KeyError: 'amount'")
+    assert "2 of 4 dead letters" in page.text
+    assert "1 of 3 dead letters" in forms(page)[0].send(browser).text
     assert rows.numbers() == [1, 3, 4]
 
 
 @pytest.mark.long
 def test_discarding_a_group_spares_later_dead_letters(browser: FlaskClient, rows: DeadLetterCommands) -> None:
-    confirmation = browser.get(link(browser.get("/dead/wallet/").text, "Discard: KeyError at till.py:14 in sell")).text
-    assert "Discard 2 dead letters for wallet?" in confirmation
+    confirmation = browser.get(link(browser.get("/dead/wallet/"), "Discard: KeyError at till.py:14 in sell"))
+    assert "Discard 2 dead letters for wallet?" in confirmation.text
     rows.add_dead_letter(uuid.uuid4(), error_class=ERRORS[0][0], error=ERRORS[0][1])
     assert rows.numbers() == [1, 2, 3, 4, 5]
-    assert (
-        "2 dead letters discarded"
-        in browser.post("/dead/wallet/discard", data=forms(confirmation)[0][1], follow_redirects=True).text
-    )
+    assert messages(form(confirmation).send(browser)) == ["2 dead letters discarded."]
     assert rows.numbers() == [3, 4, 5]
 
 
 @pytest.mark.long
 def test_waiting_groups_are_retried_and_given_up(browser: FlaskClient, rows: DeadLetterCommands) -> None:
-    page = browser.get("/consumers/wallet/").text
-    retries = [(action, fields) for action, fields in forms(page) if action.endswith("/retry")]
-    assert len(retries) == 3, "the parked event is in no group"
-    action, fields = retries[0]
-    assert "2 waiting events due now" in browser.post(action, data=fields, follow_redirects=True).text
+    page = browser.get("/consumers/wallet/")
+    assert page.text.count('aria-label="Retry now: ') == 3, "the parked event is in no group"
+    assert "2 waiting events due now." in messages(confirm(browser, link(page, "Retry now: KeyError at till.py:14")))
     assert rows.all("SELECT id FROM message_failures WHERE next_attempt_at <= now() ORDER BY id") == [(1,), (2,)]
-    confirmation = browser.get(link(page, "Give up: KeyError at till.py:20 in refund")).text
-    assert "Give up 1 waiting event for wallet?" in confirmation
-    assert (
-        "1 waiting event given up"
-        in browser.post("/dead/wallet/give-up", data=forms(confirmation)[0][1], follow_redirects=True).text
-    )
+    confirmation = browser.get(link(page, "Give up: KeyError at till.py:20 in refund"))
+    assert "Give up 1 waiting event for wallet?" in confirmation.text
+    assert messages(form(confirmation).send(browser)) == ["1 waiting event given up."]
     assert rows.all("SELECT error FROM dead_letters WHERE reason = 'given_up'") == [(ERRORS[2][1],)]
     assert "Give up 3 waiting events" in browser.get("/dead/wallet/give-up").text, "without the parked event"
 
@@ -115,14 +93,12 @@ def test_an_action_continues_where_it_stopped(
     browser: FlaskClient, rows: DeadLetterCommands, monkeypatch: pytest.MonkeyPatch, action: str
 ) -> None:
     monkeypatch.setattr(dead_letters, "_PAGE", 2)
-    monkeypatch.setattr(pages, "_ACTION_SECONDS", 0)
-    path, form = f"/dead/wallet/{action}", csrf_field(browser.get("/dead/wallet/"))
-    assert browser.post(path, data=form).status_code == 400, "a filter is required"
-    first = browser.post(path, data=form | {"error": "KeyError"}, follow_redirects=True).text
-    assert ('"status">2 ' in first, "1 remaining" in first) == (True, True)
+    monkeypatch.setattr(failure_actions, "_ACTION_SECONDS", 0)
+    first = confirm(browser, f"/dead/wallet/{action}?error=KeyError")
+    assert ('"status">2 ' in first.text, "1 remaining" in first.text) == (True, True)
     rows.add_dead_letter(uuid.uuid4(), error_class="KeyError")
     rows.add_waiting(error_class="KeyError")
-    second = browser.post(path, data=forms(first)[0][1], follow_redirects=True)
+    second = form(first).send(browser)
     assert ('"status">1 ' in second.text, "remaining" in second.text) == (True, False)
     assert second.request.path in ("/dead/wallet/", "/consumers/wallet/")
 
@@ -142,18 +118,17 @@ def test_an_action_on_jobs_returns_to_their_queue(
     for table in ("dead_letters", "message_failures"):
         rows.db.execute(f"UPDATE {table} SET topic = 'queue/mail', stream = 'queue/mail'")  # noqa: S608 - constant
     path, back = f"/dead/wallet/{action}", f"/jobs/mail/?status={status}"
-    page = browser.get(f"{path}?topic=queue/mail&id=1").text
-    assert (f"1 {noun} in mail?" in page, f'href="{back}"' in page) == (True, True)
-    assert not re.search("dead letter|event", page.split("<main")[1], re.IGNORECASE)
-    assert browser.post(path, data=forms(page)[0][1]).location == back
+    page = browser.get(f"{path}?topic=queue/mail&id=1")
+    assert (f"1 {noun} in mail?" in page.text, link(page, "Go back")) == (True, back)
+    assert not re.search("dead letter|event", page.text.split("<main")[1], re.IGNORECASE)
+    assert browser.post(path, data=form(page).fields).location == back
     assert f'"status">1 {noun} ' in browser.get("/").text
 
 
 @pytest.mark.long
 def test_skipped_rows_are_explained(browser: FlaskClient, rows: DeadLetterCommands) -> None:
     rows.db.execute("UPDATE dead_letters SET cut = true WHERE id = 2")
-    form = csrf_field(browser.get("/")) | {"error": "KeyError"}
-    page = browser.post("/dead/wallet/requeue", data=form, follow_redirects=True).text
+    page = confirm(browser, "/dead/wallet/requeue?error=KeyError").text
     assert ("2 dead letters requeued." in page, "1 skipped (2): they were stored truncated" in page) == (True, True)
 
 
@@ -162,7 +137,7 @@ def test_dead_letters_and_their_groups_are_paged(browser: FlaskClient, rows: Dea
     for n in range(30):
         rows.add_dead_letter(uuid.uuid4(), error_class=f"Error{n:02}", error="no", type="refund")
     first = browser.get("/dead/wallet/?type=refund").text
-    assert (first.count('type="checkbox"'), len(forms(first))) == (25, 10)
+    assert (first.count('type="checkbox"'), first.count('aria-label="Requeue: ')) == (25, 10)
     groups, letters = (html.unescape(url) for url in re.findall(r'href="([^"#]*)#\w+" rel="next"', first))
     assert "11 to 20 of 30 errors" in browser.get("/dead/wallet/" + groups).text
     assert browser.get(letters).text.count('type="checkbox"') == 5

@@ -14,7 +14,8 @@ from consumer.operations import dead_letters
 from outbox.diagnostics import trace
 from tests.consumer.dashboard.searching import act, consume, dashboard, outcomes
 from tests.consumer.dashboard.searching import harness as harness
-from tests.support.dashboard import UNSAFE_TEXT, csrf_field
+from tests.support.dashboard import UNSAFE_TEXT
+from tests.support.forms import form
 from tests.support.probing import refusing_port
 from tests.support.relay_harness import RelayHarness
 
@@ -30,7 +31,7 @@ def test_key_page_shows_each_outcome_and_failures_before_a_requeue(harness: Rela
     consume(harness, "wallet", Reject("out of stock"))
     harness.write(1, key="1234")
     browser = dashboard(harness)
-    browser.post("/consumers/pause", data=csrf_field(browser.get("/")) | {"name": "reports"})
+    form(browser.get("/consumers/"), "Pause reports").send(browser)
     page = dashboard(harness).get("/event?id=123").text
     assert list(outcomes(page)) == [second, first]
     assert outcomes(page)[first] == [

@@ -93,7 +93,7 @@ def crawl(browser, paths, **options):
         with browser.get(path, **options) as response:
             assert response.status_code in (200, 403), path
             pages[path] = f"{response.status_code} {response.headers} {response.text}"
-        queue += map(html.unescape, re.findall(r'(?:href|src|formaction)="(/.*?)["#]', pages[path]))
+        queue += map(html.unescape, re.findall(r'(?:href|src|formaction|data-url)="(/.*?)["#]', pages[path]))
     return pages
 
 
@@ -106,14 +106,14 @@ def test_no_page_reveals_a_payload(site):
     # One application, so that both users share its caches.
     browser = Client(wsgi_app(secret_key=KEY, authorize=lambda environ: environ["HTTP_ACCESS"], settings=site))
     start = ["/", "/event?id=send", "/event?key=applied", "/event?key=past", "/consumers/wallet/"]
-    shown = crawl(browser, start, headers={"Access": "write"})
+    shown = crawl(browser, start, headers={"Access": "write:payloads"})
     assert markers(shown) >= {f"{SECRET}-{place}" for place in PLACES.split()}
 
     routes = create_app(site, TOKEN).url_map
     visited = {routes.bind("").match(urlsplit(path).path)[0] for path in shown}
     assert visited == {rule.endpoint for rule in routes.iter_rules() if "GET" in rule.methods} - {"login"}
 
-    hidden = crawl(browser, shown, headers={"Access": "write:hide-payloads"})
+    hidden = crawl(browser, shown, headers={"Access": "write"})
     assert markers(hidden) == set()
     refused = {path for path, page in hidden.items() if page.startswith("403")}
     assert refused == {path for path in shown if "payload=" in path}
@@ -132,15 +132,17 @@ def test_search_cannot_test_a_guess(settings, dead_letters, path):
     assert browser.get(path, query_string={"error": "Reject"}).status_code == 200
     token = form(browser.get("/dead/wallet/requeue"))
     for guess in ("Reject: card 4711", "Reject: card 47…", "Reject: card 4712"):
-        assert browser.get(path, query_string={"error": guess}).status_code == 403
-        assert browser.post("/dead/wallet/discard", data=token | {"error": guess}).status_code == 403
+        page = browser.get(path, query_string={"error": guess})
+        assert (page.status_code, "does not include error messages" in page.text) == (400, True)
+        assert "3 of 3" not in page.text
+        assert browser.post("/dead/wallet/discard", data=token | {"error": guess}).status_code == 400
     assert failure_counts(dead_letters) == {"dead": 3}
 
 
 @pytest.mark.long
 @pytest.mark.parametrize(
     ("access", "flag", "can_write"),
-    [("read:hide-payloads", False, False), ("write:hide-payloads", False, True), ("write", True, True)],
+    [("read", False, False), ("write", False, True), ("write:payloads", True, True), ("read:payloads", True, False)],
 )
 def test_hiding_payloads_is_independent_of_write_access(settings, dead_letters, access, flag, can_write):
     settings = settings.model_copy(update={"dashboard_hide_payloads": flag})
@@ -175,5 +177,5 @@ def test_command_hides_payloads_on_request(monkeypatch, database_url, redis_url,
     monkeypatch.setattr("consumer.dashboard.server.serve", lambda settings, _: served.append(settings))
     environment = {"DATABASE_URL": database_url, "REDIS_URL": redis_url}
     assert CliRunner().invoke(outbox_app, ["dashboard", *options], env=environment).exit_code == 0
-    browser = Client(wsgi_app(secret_key=KEY, authorize=lambda _: "write", settings=served[0]))
+    browser = Client(wsgi_app(secret_key=KEY, authorize=lambda _: "write:payloads", settings=served[0]))
     assert browser.get("/dead/wallet/1?payload=1").status_code == status

@@ -83,7 +83,8 @@ def test_bad_deploy_with_three_error_classes(browser, shop):
         page.get_by_role("img", name="Failures: 10 in the last 24 hours").wait_for()
         page.get_by_role("link", name="10 dead").click()
         for error, count in (("KeyError", 5), ("TypeError", 3)):
-            page.get_by_role("button", name=f"Requeue: {error}").click()
+            page.get_by_role("link", name=f"Requeue: {error}").click()
+            page.get_by_role("button", name=f"Requeue {count} dead letters").click()
             page.get_by_text(f"{count} dead letters requeued.").wait_for()
         page.get_by_role("link", name="Discard: ValueError").click()
         page.get_by_role("button", name="Discard 2 dead letters").click()
@@ -129,7 +130,8 @@ def test_waiting_events_are_retried_after_an_outage(browser, shop):
     shop.bugs = {}
     with open_page(browser, shop.url) as page:
         open_consumer(page)
-        page.get_by_role("button", name="Retry now: ConnectionError").click()
+        page.get_by_role("link", name="Retry now: ConnectionError").click()
+        page.get_by_role("button", name="Retry 2 waiting events").click()
         eventually(lambda: len(shop.shipped()) == 2)
 
 

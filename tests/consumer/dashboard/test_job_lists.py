@@ -5,7 +5,7 @@ from __future__ import annotations
 import html
 import os
 import re
-from contextlib import closing
+from contextlib import ExitStack, closing
 from datetime import timedelta
 
 import pytest
@@ -73,12 +73,12 @@ class Mailer:
 @pytest.fixture
 def mailer(database_url, redis_url, prefix):
     created = Mailer(database_url, redis_url, prefix)
-    with closing(created.worker):
+    with closing(created.worker), ExitStack() as created.stack:
         yield created
 
 
 def listed(page):
-    return re.findall(r'href="/jobs/mail/([0-9a-f-]{36})"', page.text)
+    return re.findall(r'href="/jobs/mail/([0-9a-f-]{36})[?"]', page.text)
 
 
 def link(page, text):
@@ -232,7 +232,7 @@ def test_the_last_run_of_a_schedule_is_named(mailer):
             return re.search(pattern, browser.get("/consumers/reports/").text, re.DOTALL)
 
         eventually(lambda: find("Run now"))
-        browser.post("/consumers/reports/run", data=csrf_field(browser.get("/")) | {"type": "nightly"})
+        browser.post("/consumers/reports/run", data=csrf_field(browser.get("/")) | {"type": "nightly", "shown": 1})
         found = eventually(lambda: find('href="(/jobs/reports/[^"?]+)".*>completed<'))
     assert "<h1>nightly " in browser.get(found[1]).text
 

@@ -10,7 +10,8 @@ from consumer import Consumer, Reject
 from consumer.settings import ConsumerSettings
 from consumer.worker import Worker
 from outbox import Job, jobs
-from tests.support.dashboard import client, csrf_field, log_in
+from tests.support.dashboard import client, log_in
+from tests.support.forms import form
 from tests.support.waiting import eventually
 
 
@@ -44,7 +45,7 @@ def test_jobs_are_listed_shown_and_cancelled(database_url: str, redis_url: str, 
     confirmation = browser.get(f"{path}/cancel")
     assert 'class="danger"' in confirmation.text
     assert path in browser.get("/jobs/mail/?status=ready").text
-    assert browser.post(f"{path}/cancel", data=csrf_field(confirmation)).status_code == 303
+    assert browser.post(f"{path}/cancel", data=form(confirmation).fields).status_code == 303
     assert "1 job cancelled." in browser.get("/jobs/mail/").text
     assert "<dd>cancelled</dd>" in browser.get(path).text
     assert "Cancel…" not in browser.get(path).text + page

@@ -23,7 +23,7 @@ from tests.support.probing import refusing_port
 
 KEY = "a-secret-key-that-only-the-tests-use"
 BASE = "https://shop.example/admin/ops"
-PAUSE, WALLET = "/consumers/pause", {"name": "wallet"}
+PAUSE, WALLET = "/consumers/pause", {"name": "wallet", "shown": 1}
 
 
 @pytest.fixture
@@ -52,10 +52,10 @@ def test_every_route_needs_access_and_readers_cannot_post(settings: DashboardSet
             assert (response.status_code, "read-only." in response.text) == (403, True), path
 
 
-@pytest.mark.parametrize("access", [True, False, "", "admin", "WRITE", ["write"]])
+@pytest.mark.parametrize("access", [True, False, "", "admin", "WRITE", ["write"], "read:hide-payloads"])
 def test_invalid_answer_is_denied(settings: DashboardSettings, access: Any, caplog: pytest.LogCaptureFixture) -> None:
     response = mounted(settings, access).get("/", BASE)
-    assert (response.status_code, 'must return "read", "write" or None' in response.text) == (403, True)
+    assert (response.status_code, 'must return "read", "write", "read:payloads"' in response.text) == (403, True)
     assert "authorize must return" in caplog.text
 
 

@@ -28,7 +28,8 @@ from outbox.transport.reports import LOST, LOST_APPLIED, ConsumerStatus, Failure
 from tests.consumer.dashboard.example import group
 from tests.support.browser import browser as browser
 from tests.support.browser import open_page, serve
-from tests.support.dashboard import client, csrf_field, empty_trace, events_by_key, log_in
+from tests.support.dashboard import client, empty_trace, events_by_key, log_in
+from tests.support.forms import confirm
 
 HEALTHY = Status(1, 1, 5, None, None, {}, [], [], queues=[])
 
@@ -190,7 +191,7 @@ def test_page_after_an_action_shows_a_new_reading(
     monkeypatch.setattr(browser.application.extensions["outbox_status"], "_max_age_seconds", 3600)
     page = browser.get("/")
     assert "3 dead letters" in page.text
-    browser.post("/dead/wallet/discard", data=csrf_field(page) | {"id": "1"})
+    confirm(browser, "/dead/wallet/discard?id=1")
     assert "2 dead letters" in browser.get("/").text
 
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+from datetime import UTC, datetime, timedelta
 
 import pytest
 
@@ -113,3 +114,33 @@ def test_headers_forbid_external_resources_and_caching() -> None:
         assert page.headers["X-Frame-Options"] == "DENY"
         assert re.findall(r'(?:src|href|action)="(?!/|#)[^"]*"', page.text) == []
         assert re.findall(r"<script(?! src=)|\son\w+=|\sstyle=", page.text) == []
+
+
+def test_copy_of_the_cookie_ends_with_the_session():
+    browser = log_in(client())
+    other = log_in(browser.application.test_client())
+    fields = csrf_field(browser.get("/")) | {"id": 1, "through": 1, "shown": 1}
+    copy = browser.application.test_client()
+    name = browser.application.config["SESSION_COOKIE_NAME"]
+    copy.set_cookie(name, browser.get_cookie(name).value)
+    assert copy.get("/topics").status_code == 200
+    browser.post("/logout", data=fields)
+    assert copy.post("/dead/wallet/discard", data=fields).status_code == 401
+    assert copy.get("/dead/wallet/1?payload=1").location == "/login"
+    assert other.get("/topics").status_code == 200
+
+
+def test_session_expires_although_its_cookie_is_renewed(time_machine):
+    time_machine.move_to(datetime(2030, 1, 1, tzinfo=UTC))
+    browser = log_in(client())
+    time_machine.shift(timedelta(hours=11))
+    assert "Set-Cookie" in browser.get("/topics").headers, "the first form stores its secret in the session"
+    time_machine.shift(timedelta(minutes=61))
+    assert browser.get("/topics").location == "/login"
+
+
+def test_refresh_of_another_tab_does_not_choose_the_page_after_the_login():
+    browser = client()
+    browser.get("/topics")
+    browser.get("/outages", headers={"X-Refresh": "1"})
+    assert browser.get(f"/login?token={TOKEN}").location == "/topics"

@@ -6,6 +6,7 @@ import html
 import re
 from datetime import date
 from decimal import Decimal
+from urllib.parse import urlsplit
 
 import pytest
 
@@ -18,6 +19,7 @@ from tests.consumer.dashboard.test_job_lists import MARKUP, link, listed
 from tests.consumer.dashboard.test_job_lists import mailer as mailer
 from tests.support.browser import browser as browser
 from tests.support.browser import open_page, serve
+from tests.support.waiting import eventually
 
 
 def live_client(mailer):
@@ -89,21 +91,24 @@ def test_queue_page_refreshes_until_a_job_is_selected_or_the_queue_is_large(brow
     with serve(*mailer.servers, mailer.prefix) as url, open_page(browser, url) as page:
         page.clock.install(time=0)
         page.clock.pause_at(3600)
+        page.add_init_script("AbortSignal.timeout = () => undefined")  # the clock advances faster than replies come
         page.goto(f"{url}/jobs/mail/")
-        page.evaluate("() => { const real = fetch; fetches = 0; fetch = (...all) => (fetches++, real(...all)) }")
-
-        def refreshes():
-            before = page.evaluate("fetches")
-            page.clock.run_for(2000)
-            return page.evaluate("fetches") > before
-
+        requests = []
+        page.on("request", lambda request: requests.append(request.url))
         mailer.enqueue("a")
+
+        def next_request():
+            """Advance the page's clock until it polls, which it does only after it has used the previous reply."""
+            count = len(requests)
+            eventually(lambda: page.clock.run_for(500) or requests[count:])
+            return urlsplit(requests[-1]).path
+
         page.get_by_role("checkbox").check()
-        assert not refreshes()
+        assert [next_request(), next_request()] == ["/jobs/mail/"] * 2
+        assert page.get_by_role("checkbox").count() == 1
         page.get_by_role("checkbox").uncheck()
-        assert refreshes()
+        next_request()
         page.get_by_role("link", name="a: 2 ready").wait_for()
         mailer.enqueue("a")
-        assert refreshes()
+        eventually(lambda: next_request() == "/outages")
         page.get_by_text("too large to refresh").wait_for()
-        assert not refreshes()

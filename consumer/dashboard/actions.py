@@ -1,0 +1,76 @@
+"""The rule for every action: it changes at most what its page showed, and then returns to that page.
+
+* A form has the filter, the newest item that its page counted, and that count as ``shown``.
+* If more items match than were shown, nothing is changed, and they are confirmed again.
+* If fewer match, the others have been dealt with already. A repeated form needs no stored token, so any instance can
+  recognize it.
+* The URL of the page that offered the action travels as ``back``, through the confirmation, to the redirect.
+"""
+
+from __future__ import annotations
+
+import re
+from typing import NoReturn
+from urllib.parse import urlencode
+
+from flask import Flask, abort, flash, redirect, request, url_for
+from flask.typing import ResponseReturnValue
+
+from consumer.dashboard.formatting import position
+from consumer.dashboard.security import SESSION_ENDPOINTS
+from outbox.text.counts import format_count
+
+#: What may follow the dashboard's root in a URL. A browser reads a leading slash or backslash as the start of a host.
+_LOCAL_URL = re.compile(r"(?![/\\])[!-~]*")
+
+
+def bind_actions(app: Flask) -> None:
+    """Refuse every change whose form does not say what its page showed. Install it after `protect`."""
+    app.add_template_global(this_page)
+    app.add_template_global(return_url)
+
+    @app.before_request
+    def check_request() -> None:
+        if request.method == "POST" and request.endpoint not in SESSION_ENDPOINTS:
+            shown_count()
+
+
+def refuse_unbound() -> NoReturn:
+    """Abort with 400, because the form lacks a part of its bound."""
+    abort(400, "Nothing was changed, because the form is incomplete. Reload the page and choose the action again.")
+
+
+def shown_count() -> int:
+    """Return the number of items that the form's page showed."""
+    return position("shown") or refuse_unbound()
+
+
+def confirm_again_if_more(matching: int, confirmation_url: str) -> None:
+    """Abort with a redirect to the confirmation if more items match than the form's page showed."""
+    if matching > shown_count():
+        flash(f"Nothing was changed, because {matching:,} now match instead of {shown_count():,}.", "warning")
+        abort(redirect(confirmation_url, 303))
+
+
+def report_earlier(count: int, noun: str, participle: str) -> None:
+    """Say that `count` of the items shown needed no action any more, if any did not."""
+    if count:
+        flash(f"{format_count(count, noun)} had already {participle}.", "warning")
+
+
+def this_page() -> str:
+    """Return the URL of the current page, with its filter and its position in each list."""
+    path = url_for(str(request.endpoint), **(request.view_args or {}))
+    return f"{path}?{urlencode(request.args)}" if request.args else path
+
+
+def return_url(default: str) -> str:
+    """Return the URL of the page that offered the action. It is never outside the dashboard."""
+    root = url_for("overview")
+    url = request.values.get("back", "")
+    return url if url.startswith(root) and _LOCAL_URL.fullmatch(url.removeprefix(root)) else default
+
+
+def go_back(default: str) -> ResponseReturnValue:
+    """Redirect to `return_url`."""
+    return redirect(return_url(default), 303)
