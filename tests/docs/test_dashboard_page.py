@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-import re
 import sys
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager, suppress
@@ -14,9 +13,11 @@ import httpx
 import psycopg
 import pytest
 
-from consumer import Consumer
+from consumer import Consumer, Reject
 from consumer.ledger.pauses import list_pauses
+from outbox import Event, record
 from tests.support import forkserver
+from tests.support.forms import form
 from tests.support.paths import ROOT
 from tests.support.probing import http_request, reserved_port
 from tests.support.snippets import shown
@@ -24,7 +25,7 @@ from tests.support.waiting import eventually
 
 pytestmark = pytest.mark.long
 
-#: Applications whose /login/NAME logs in. The user `write` can write, `read` can read, and `customer` can do neither.
+#: Applications whose /login/NAME logs in. A user's name is the access that it should have, and `customer` has none.
 FLASK = """
 import flask
 app = flask.Flask(__name__)
@@ -72,11 +73,12 @@ ThreadPoolExecutor().submit(call_command, "migrate", verbosity=0).result()  # ou
 
 def login(request, name):
     users = auth.get_user_model().objects
-    auth.login(request, users.create(username=name, is_staff=name != "customer", is_superuser=name == "write"))
+    auth.login(request, users.create(username=name, is_staff=name != "customer", is_superuser="write" in name))
     return HttpResponse()
 
 urlpatterns = [path("admin/", admin.site.urls), path("login/<name>", login)]
 """
+SECRET = "a-reset-link"
 WAITRESS = "waitress --listen=127.0.0.1:{port} web:app"
 UVICORN = "uvicorn --port={port} web:app"
 
@@ -127,7 +129,13 @@ def test_recipe_applies_the_applications_login(
     outbox_run: Callable[..., Any],
 ) -> None:
     wallet = Consumer("wallet", topics=["payments"])
-    wallet.on("payment.received")(lambda event, session: None)
+
+    @wallet.on("payment.received")
+    def reject(event: Any) -> None:
+        raise Reject(f"cannot use {event.payload}")
+
+    with psycopg.connect(database_url) as connection:
+        record(connection, Event(topic="payments", type="payment.received", payload=SECRET))
     outbox_run(wallet)
     source = f"SECRET_KEY = {'secret' * 6!r}\n{application}\n{shown('docs/operations/dashboard.md', recipe)}"
     (tmp_path / "web.py").write_text(source)
@@ -146,17 +154,22 @@ def test_recipe_applies_the_applications_login(
         browser.get("/login/customer").raise_for_status()
         assert is_denied()
 
-        browser.get("/login/write").raise_for_status()
+        browser.get("/login/write:payloads").raise_for_status()
         assert browser.get("/ops", follow_redirects=True).url.path == "/ops/"
         assert browser.get("/ops/static/style.css").headers["Content-Type"].startswith("text/css")
         assert browser.get("/ops/dead/\u0645/").status_code == 404
-        token = eventually(lambda: re.search(r'name="csrf_token" value="(.*?)"', browser.get("/ops/consumers/").text))
-        form = {"name": "wallet", "csrf_token": token[1]}
-        assert browser.post("/ops/consumers/pause", data={"name": "wallet"}).status_code == 400
-        assert browser.post("/ops/consumers/pause", data=form).headers["Location"].startswith("/ops/consumers/")
-        assert list(list_pauses(database, "public")) == ["wallet"]
+        assert SECRET in browser.get("/ops/dead/wallet/1?payload=1").text
+        pause = form(browser.get("/ops/consumers/?x=1"), "Pause")
+        assert pause.send(browser, csrf_token="").status_code == 400
+        following = pause.send(browser)
+        assert following.url == f"{url}/ops/consumers/?x=1"
+        assert list_pauses(database, "public")["wallet"].by == "write:payloads"
 
-        browser.get("/login/read").raise_for_status()
-        assert browser.get("/ops/consumers/").status_code == 200
-        assert browser.post("/ops/consumers/resume", data=form).status_code == 403
-        assert list(list_pauses(database, "public")) == ["wallet"]
+        resume = form(following, "Resume")
+        for user in ["read"] if recipe == "django" else ["read", "read:payloads", "write"]:
+            browser.get(f"/login/{user}").raise_for_status()
+            assert browser.get("/ops/consumers/").status_code == 200
+            for path in ("/ops/dead/wallet/", "/ops/dead/wallet/1", "/ops/dead/wallet/1?payload=1"):
+                assert (SECRET in browser.get(path).text) == user.endswith(":payloads"), (user, path)
+            assert resume.send(browser).status_code == (200 if user == "write" else 403)
+            assert bool(list_pauses(database, "public")) == (user != "write")

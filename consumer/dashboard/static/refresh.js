@@ -3,6 +3,7 @@
 (() => {
   const POLL_INTERVAL_MS = 2000;
   const TIMEOUT_MS = 10000; // longer than the server waits for PostgreSQL, whose error is more useful
+  const UNAVAILABLE = "Status unavailable";
   const main = document.querySelector("main");
   const outage = document.querySelector("#outage");
   let title = document.title;
@@ -47,7 +48,7 @@
     if (!response.ok || !fresh) throw new Error(page.querySelector("#error")?.textContent || unexpected(response));
     if (main.querySelector("input:checked, select:focus")) return; // a selection must not move to other rows
     patch(main, fresh);
-    title = page.title;
+    title = main.querySelector(".error[role=alert]") ? `${UNAVAILABLE} · outbox` : page.title;
     updatedAt = Date.now();
   }
 
@@ -74,9 +75,9 @@
     if (cause.textContent !== text) cause.textContent = text; // a screen reader announces each change
     outage.querySelector(".age").textContent = `The data on this page is ${describeAge()} old.`;
     document.body.classList.add("stale");
-    document.title = "Status unavailable · outbox";
+    document.title = `${UNAVAILABLE} · outbox`;
     const headline = main.querySelector(".headline");
-    if (headline) Object.assign(headline, { textContent: "Status unavailable", className: "headline error" });
+    if (headline) Object.assign(headline, { textContent: UNAVAILABLE, className: "headline error" });
   }
 
   function hideOutage() {

@@ -17,7 +17,7 @@ TENANTS = ["acme", "acme", "globex", "acme ", '"acme"', "a=b:c"]
 
 
 @pytest.fixture
-def browser(database_url, outbox_run):
+def tenants(database_url, outbox_run):
     """Dead letter n has the key ``kn`` and the nth tenant."""
     wallet = Consumer("wallet", topics=["payments"])
 
@@ -30,6 +30,10 @@ def browser(database_url, outbox_run):
             with context.bind(tenant=tenant):
                 record(connection, Event(topic="payments", type="paid", key=f"k{number}", payload={}))
     outbox_run(wallet)
+
+
+@pytest.fixture
+def browser(database_url, tenants):
     return log_in(client(database_url))
 
 

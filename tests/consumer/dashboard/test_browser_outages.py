@@ -1,0 +1,65 @@
+"""An open page says when its data can no longer be trusted, and recovers by itself."""
+
+import re
+from urllib.parse import urlsplit
+
+import pytest
+from playwright.sync_api import expect
+
+from outbox.postgres import schema
+from tests.support.browser import browser as browser
+from tests.support.browser import open_page, serve
+from tests.support.dead_letter_commands import DeadLetterCommands
+from tests.support.proxy import Proxy
+
+pytestmark = [pytest.mark.long, pytest.mark.xdist_group("browser")]
+
+PATIENT = {"timeout": 120_000}  # milliseconds
+UNAVAILABLE = "Status unavailable · outbox"
+AGE = re.compile(r"\d+ (s|min) (old|ago)")
+
+
+def tab(page, url):
+    opened = page.context.new_page()
+    opened.goto(url)
+    return opened
+
+
+def test_open_pages_report_that_postgresql_has_stopped(browser, own_postgres, redis_url, prefix):
+    server = own_postgres()
+    for branch in ("outbox", "consumer"):
+        schema.upgrade(server.url, branch)
+    rows = DeadLetterCommands(server.url)
+    with rows.db:
+        rows.add_dead_letter()
+    with serve(server.url, redis_url, prefix) as url, open_page(browser, url) as overview:
+        paths = ["/topics", "/consumers/", "/consumers/wallet/", "/workers", "/dead/wallet/", "/jobs/", "/doctor"]
+        pages = [overview, *(tab(overview, url + path) for path in paths)]
+        assert UNAVAILABLE not in [page.title() for page in pages]
+        server.stop()
+        for page in pages:
+            expect(page).to_have_title(UNAVAILABLE, **PATIENT)
+            expect(page.locator("body")).to_contain_text("PostgreSQL", use_inner_text=True)
+            expect(page.locator("body")).to_contain_text(AGE, use_inner_text=True)
+        expect(overview.get_by_role("heading", level=1)).to_have_text("Status unavailable")
+        server.start()
+        for page in pages:
+            expect(page).not_to_have_title(UNAVAILABLE, **PATIENT)
+            expect(page.locator("#outage")).to_be_hidden()
+
+
+def test_open_pages_report_that_the_dashboard_hangs(browser, database_url, redis_url, prefix):
+    with serve(database_url, redis_url, prefix) as direct, Proxy(urlsplit(direct).port) as proxy:
+        url = f"http://127.0.0.1:{proxy.port}"
+        with open_page(browser, url) as overview:
+            pages = [overview, tab(overview, f"{url}/dead/")]
+            proxy.deaf = True
+            for page in pages:
+                expect(page.locator("#outage")).to_contain_text("The dashboard is not responding.", **PATIENT)
+                expect(page.locator("#outage")).to_contain_text(AGE)
+                assert page.title() == UNAVAILABLE
+            expect(overview.get_by_role("heading", level=1)).to_have_text("Status unavailable")
+            proxy.deaf = False
+            for page in pages:
+                expect(page.locator("#outage")).to_be_hidden(**PATIENT)
+            expect(overview.get_by_role("heading", level=1)).not_to_have_text("Status unavailable")
