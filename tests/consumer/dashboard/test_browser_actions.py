@@ -21,66 +21,71 @@ from tests.support.waiting import eventually
 pytestmark = [pytest.mark.long, pytest.mark.xdist_group("browser")]
 
 LAPTOP = {"width": 1280, "height": 800}
-#: Milliseconds between the clicks. The second one usually reaches the old page in one case, and the new in the other.
-GAPS = [120, 300]
+#: The page that the second click reaches. After 120 ms, the latency still keeps the old one open.
+either_page = pytest.mark.parametrize("target", ["old", "new"])
 
 
 @contextmanager
-def operator(browser, mailer, path, latency_seconds=0.0):
-    """Yield a page that shows `path`, with this latency."""
+def operator(browser, mailer, path):
+    """Yield a page that shows `path`. Its further requests have 100 ms of latency."""
     with serve(*mailer.servers, mailer.prefix) as direct, Proxy(urlsplit(direct).port) as proxy:
         url = f"http://127.0.0.1:{proxy.port}"
         with open_page(browser, url, viewport=LAPTOP) as page:
             page.goto(url + path)
-            proxy.delay_requests_seconds = latency_seconds
+            proxy.delay_requests_seconds = 0.1
             yield page
 
 
-def double_click(page, label, gap):
+def double_click(page, label, target):
     """Click twice where a button is. Return the first message of the page that follows, and the number of POSTs."""
     posts = []
     page.on("request", lambda request: request.method == "POST" and posts.append(request.url))
     page.get_by_role("button", name=label).hover()
     # A busy machine delays the second click, so the browser's animations must not run ahead of it.
     page.context.new_cdp_session(page).send("Animation.setPlaybackRate", {"playbackRate": 0.02})
-    for count in (1, 2):
-        page.mouse.down(click_count=count)
-        page.mouse.up(click_count=count)
-        page.wait_for_timeout(gap)
+    page.mouse.down()
+    page.mouse.up()
+    page.wait_for_timeout(120)
+    if target == "new":
+        page.get_by_role("status").first.wait_for()
+        page.wait_for_load_state()
+    page.mouse.down(click_count=2)
+    page.mouse.up(click_count=2)
+    page.wait_for_timeout(300)  # for a request that must not come
     return page.get_by_role("status").first.text_content(), len(posts)
 
 
-@pytest.mark.parametrize("gap", GAPS)
-def test_double_click_requeues_one_group(browser, mailer, rows, gap):
+@either_page
+def test_double_click_requeues_one_group(browser, mailer, rows, target):
     for error in ("AError", "BError", "CError"):
         rows.add_dead_letter(uuid.uuid4(), error_class=error, error=f"{error}: no", key=error)
     with operator(browser, mailer, "/dead/wallet/") as page:
-        assert double_click(page, "Requeue: BError", gap) == ("1 dead letter requeued.", 1)
+        assert double_click(page, "Requeue: BError", target) == ("1 dead letter requeued.", 1)
     assert rows.numbers() == [1, 3]
 
 
-@pytest.mark.parametrize("gap", GAPS)
-def test_double_click_pauses_one_consumer(browser, mailer, rows, gap):
+@either_page
+def test_double_click_pauses_one_consumer(browser, mailer, rows, target):
     with closing(Worker(Consumer("reports", queues=["reports"]), mailer.settings)) as worker:
         worker.run_once()
         with operator(browser, mailer, "/consumers/") as page:
-            assert double_click(page, "Pause reports", gap) == ("Paused consumer reports.", 1)
+            assert double_click(page, "Pause reports", target) == ("Paused consumer reports.", 1)
     assert list(list_pauses(rows.db, "public")) == ["reports"]
 
 
-@pytest.mark.parametrize("gap", GAPS)
-def test_double_click_runs_one_schedule(browser, mailer, rows, gap):
+@either_page
+def test_double_click_runs_one_schedule(browser, mailer, rows, target):
     app = Consumer("reports", queues=["reports"])
     for type in "abc":
         app.periodic(every=timedelta(days=1), type=type)(lambda: None)
     with closing(Worker(app, mailer.settings)) as worker:
         eventually(lambda: worker.run_once() is not None and len(rows.all("TABLE consumer_schedules")) == 3)
         with operator(browser, mailer, "/consumers/reports/") as page:
-            assert double_click(page, "Run now: b", gap) == ("Added a run of b.", 1)
+            assert double_click(page, "Run now: b", target) == ("Added a run of b.", 1)
     assert rows.all("SELECT type FROM message_failures") == [("b",)]
 
 
-@pytest.mark.parametrize("gap", GAPS)
+@either_page
 @pytest.mark.parametrize(
     ("path", "button", "message"),
     [
@@ -90,18 +95,18 @@ def test_double_click_runs_one_schedule(browser, mailer, rows, gap):
     ],
     ids=["discard", "requeue", "cancel"],
 )
-def test_double_click_on_a_confirmation_reports_what_it_did(browser, mailer, rows, path, button, message, gap):
+def test_double_click_on_a_confirmation_reports_what_it_did(browser, mailer, rows, path, button, message, target):
     mailer.enqueue("send_receipt")
     for _ in range(2):
         rows.add_dead_letter(uuid.uuid4())
-    with operator(browser, mailer, path, latency_seconds=0.1) as page:
-        assert double_click(page, button, gap) == (message, 1)
+    with operator(browser, mailer, path) as page:
+        assert double_click(page, button, target) == (message, 1)
 
 
 def test_page_after_an_action_has_the_same_layout_and_takes_no_second_click(browser, mailer):
     with operator(browser, mailer, "/consumers/") as page:
         before = page.get_by_role("table").bounding_box()["y"]
-        double_click(page, "Pause mailer", GAPS[0])
+        double_click(page, "Pause mailer", "new")
         assert page.get_by_role("table").bounding_box()["y"] == before
         targets = page.locator("main a, main button")
         assert set(targets.evaluate_all("all => all.map(each => getComputedStyle(each).pointerEvents)")) == {"none"}
