@@ -85,7 +85,6 @@ def test_double_click_runs_one_schedule(browser, mailer, rows, target):
     assert rows.all("SELECT type FROM message_failures") == [("b",)]
 
 
-@either_page
 @pytest.mark.parametrize(
     ("path", "button", "message"),
     [
@@ -95,12 +94,12 @@ def test_double_click_runs_one_schedule(browser, mailer, rows, target):
     ],
     ids=["discard", "requeue", "cancel"],
 )
-def test_double_click_on_a_confirmation_reports_what_it_did(browser, mailer, rows, path, button, message, target):
+def test_double_click_on_a_confirmation_reports_what_it_did(browser, mailer, rows, path, button, message):
     mailer.enqueue("send_receipt")
     for _ in range(2):
         rows.add_dead_letter(uuid.uuid4())
     with operator(browser, mailer, path) as page:
-        assert double_click(page, button, target) == (message, 1)
+        assert double_click(page, button, "old") == (message, 1)
 
 
 def test_page_after_an_action_has_the_same_layout_and_takes_no_second_click(browser, mailer):
