@@ -1,10 +1,16 @@
 """The rule for every action: it changes at most what its page showed, and then returns to that page.
 
-* A form has the filter, the newest item that its page counted, and that count as ``shown``.
+* A form has its page's filter, its count as ``shown``, and a bound that excludes later items. The route checks the
+  bound: ``through`` for rows, also ``shown_at`` for waiting ones, ``added_by`` and ``recorded_by`` for jobs,
+  ``paused_at`` for a resume, and ``previous`` for a run.
 * If more items match than were shown, nothing is changed, and they are confirmed again.
 * If fewer match, the others have been dealt with already. A repeated form needs no stored token, so any instance can
   recognize it.
 * The URL of the page that offered the action travels as ``back``, through the confirmation, to the redirect.
+
+In the browser, ``forms.js`` ignores the second click on a form, and the animation ``appearing`` of ``style.css`` keeps
+it from the next page. That needs the form to be inside ``main``, with an ID that changes with its
+target, so that a refresh replaces it.
 """
 
 from __future__ import annotations

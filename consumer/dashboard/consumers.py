@@ -24,7 +24,7 @@ from consumer.ledger import Connection, Operations, Selection
 from consumer.ledger.operator.activity import Activity, PeriodCounts
 from consumer.ledger.operator.inspection import schedules
 from consumer.ledger.operator.selection import BlockedKey, ErrorGroup, FailedMessage
-from consumer.ledger.pauses import Pauses, list_pauses
+from consumer.ledger.pauses import list_pauses
 from consumer.ledger.schedules import SCHEDULED, Schedules
 from consumer.operations.pauses import MAX_REASON_LENGTH, set_paused
 from outbox.diagnostics.judge.consumer_problems import reuse_problems
@@ -141,7 +141,7 @@ def create_blueprint(
         name = request.form.get("name", "")
         paused_at = posted_time("paused_at") or actions.refuse_unbound()
         with databases.open(name) as (connection, operations):
-            is_changed = Pauses(name, operations.schema).end(connection, paused_at)
+            is_changed = set_paused(connection, operations, paused=False, paused_at=paused_at)
             idle = idle_consumers.find(connection, operations.schema, name)
         if is_changed:
             flash(f"Resumed consumer {name}.")
@@ -163,7 +163,7 @@ def create_blueprint(
                 flash(f"Added a run of {type}.")
                 report_idle(idle_consumers.find(connection, operations.schema, name))
             else:
-                flash(f"A run of {type} has already been added.", "warning")
+                flash(f"A run of {type} had already been added.", "warning")
         return actions.go_back(url_for(".consumer", name=name))
 
     return blueprint

@@ -188,9 +188,16 @@ class ConsumerDatabases:
         results, errors = self.query_all(read_current)
         return {name: value for result in results for name, value in result.items()}, errors
 
-    def errors(self) -> list[str]:
-        """Return a message for each database that cannot be read."""
-        return [database.describe_error(names.error) for database, names in self._survey().items() if names.error]
+    def errors(self, name: str | None = None) -> list[str]:
+        """Describe the unreadable databases that have a consumer or a queue's topic.
+
+        Without a name, describe all but the default one, which the status covers.
+        """
+        return [
+            database.describe_error(names.error)
+            for database, names in self._survey().items()
+            if names.error and (name in (names.value or ()) if name else database is not self.default)
+        ]
 
     def names(self) -> set[str]:
         """Return the last known consumers of all databases, and the topics of their queues."""

@@ -50,7 +50,7 @@ def register_error_pages(app: Flask) -> None:
         message = one_line(error)
         if hides_payloads() and error.diag.message_primary:  # the detail can quote a row
             message = error.diag.message_primary
-        return render_template("message.html", title="PostgreSQL request failed", message=message), 503
+        return render_template("message.html", title="PostgreSQL request failed", message=message, is_outage=True), 503
 
     @app.errorhandler(ConsumerElsewhere)
     def consumer_elsewhere(error: ConsumerElsewhere) -> ResponseReturnValue:
@@ -60,4 +60,4 @@ def register_error_pages(app: Flask) -> None:
     def outbox_error(error: OutboxError) -> ResponseReturnValue:
         code = 400 if isinstance(error, SettingsError) else 503
         message = one_line(error).removeprefix("--")
-        return render_template("message.html", title="Request failed", message=message), code
+        return render_template("message.html", title="Request failed", message=message, is_outage=code == 503), code

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from dataclasses import dataclass, replace
+from datetime import datetime
 from typing import Any, Final
 
 from flask import Blueprint, flash, redirect, render_template, request, url_for
@@ -144,7 +145,7 @@ def add_actions(blueprint: Blueprint, databases: ConsumerDatabases, idle_consume
             preview=preview,
             skip_reasons=SKIP_EXPLANATIONS,
             search=search.with_fixed_times(search.filters(), selection),
-            bound=_bounds(selected, 0) | {"shown_at": shown_at.isoformat()},
+            bound=_bounds(selected, 0) | {"shown_at": shown_at.isoformat(), "digest": selected.digest()},
             ids=request.args.getlist("id"),
         )
 
@@ -211,13 +212,22 @@ def _apply(
     connection: Connection, operations: Operations, selected: SelectedDeadLetters, action: str, settings: Settings
 ) -> Progress:
     if action == "give-up":
+        # A waiting row keeps its number when its error changes, so it can take the place of a row that has left.
+        has_same_rows = request.form.get("digest") == selected.digest()
+        shown_at = None if has_same_rows else _shown_at()
         with open_queues(settings) as queues:
-            return _run_steps(give_up(connection, operations, selected, queues=queues), _ACTION_SECONDS)
+            steps = give_up(connection, operations, selected, queues=queues, shown_at=shown_at)
+            return _run_steps(steps, _ACTION_SECONDS)
     if action == "retry":
-        shown_at = posted_time("shown_at") or actions.refuse_unbound()
-        return _run_steps(retry(connection, operations, selected, shown_at=shown_at), _ACTION_SECONDS)
-    run = {"requeue": requeue, "discard": discard, "skip-gap": skip_gap}[action]
+        return _run_steps(retry(connection, operations, selected, shown_at=_shown_at()), _ACTION_SECONDS)
+    if action == "skip-gap":
+        return _run_steps(skip_gap(connection, operations, selected), _ACTION_SECONDS)
+    run = requeue if action == "requeue" else discard
     return _run_steps(run(connection, operations, selected), _ACTION_SECONDS)
+
+
+def _shown_at() -> datetime:
+    return posted_time("shown_at") or actions.refuse_unbound()
 
 
 def _run_steps(steps: Iterator[Progress], seconds: float) -> Progress:

@@ -8,7 +8,7 @@ from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import replace
 from datetime import UTC, datetime
-from typing import Any, Final
+from typing import Any, Final, NoReturn
 
 import psycopg
 from flask import Blueprint, abort, flash, redirect, render_template, request, url_for
@@ -140,7 +140,7 @@ def create_blueprint(
         with _open_queue(databases, queue, needs_consumer=True) as (admin, _):
             wanted = _filter()
             added_by_ms = wanted.added_by_ms or admin.lists.bulk.now_ms(queue)
-            selected, recorded_by = _select(databases, admin, queue, wanted)
+            selected, recorded_by = _select(databases, admin, queue, replace(wanted, added_by_ms=added_by_ms))
         search = _search() | {"added_by": added_by_ms, "through": selected.through, "recorded_by": recorded_by}
         if selected.warning:
             flash(selected.warning, "warning")
@@ -210,7 +210,7 @@ def _open_queue(databases: ConsumerDatabases, queue: str, *, needs_consumer: boo
         database, elsewhere = databases.default, True
     with open_job_admin(database.settings, database.schema) as admin:
         if not admin.has_queue(queue):
-            abort(404)
+            _not_found(admin)
         has_ledger = not (elsewhere and admin.owners[queue])
         if needs_consumer and not has_ledger:
             raise ConsumerElsewhere(min(admin.owners[queue]))
@@ -241,7 +241,14 @@ def _find_idle(idle_consumers: IdleConsumers, admin: JobAdmin, queue: str) -> Id
 
 def _find_job(admin: JobAdmin, queue: str, id: uuid.UUID) -> JobDetails:
     (job,) = admin.find_jobs([str(id)], sorted(admin.owners[queue]), [queue], unseen=True)
-    return job or abort(404)
+    return job or _not_found(admin)
+
+
+def _not_found(admin: JobAdmin) -> NoReturn:
+    """Abort with 404, unless Redis, which may have the item, is unavailable."""
+    if admin.redis_error:
+        raise admin.redis_error
+    abort(404)
 
 
 def _scheduled_task(admin: JobAdmin, id: uuid.UUID) -> str | None:

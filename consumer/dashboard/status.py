@@ -38,6 +38,7 @@ def register_status_pages(app: Flask, cache: StatusCache, databases: ConsumerDat
         return render_template(
             "overview.html",
             result=result,
+            errors=databases.errors(),
             stages=summary.stages(result.value) if result.value else [],
             topics=summary.most_delayed(topics, _OVERVIEW_TOPICS),
             omitted_topics=max(0, len(topics) - _OVERVIEW_TOPICS),
@@ -86,8 +87,16 @@ def register_status_pages(app: Flask, cache: StatusCache, databases: ConsumerDat
 
     @app.get("/outages")
     def outages() -> ResponseReturnValue:
-        """Name the unavailable databases, for the pages that do not refresh themselves."""
-        return [plain(error) for error in databases.errors()]
+        """Name the unavailable servers, for the pages that do not refresh themselves."""
+        name, queue = request.args.get("name"), request.args.get("queue")
+        errors = databases.errors(QUEUE_PREFIX + queue if queue else name)
+        if not name:
+            result = cache.snapshot.get()
+            if result.error:
+                errors.append(f"Cannot read the status from PostgreSQL: {result.error}")
+            elif queue and result.value and result.value.found.status.redis_error:
+                errors.append(f"Cannot read Redis: {result.value.found.status.redis_error}")
+        return [plain(error) for error in errors]
 
     @app.get("/doctor")
     def doctor() -> ResponseReturnValue:

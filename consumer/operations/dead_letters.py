@@ -10,6 +10,7 @@ waiting, or if another transaction has locked it.
 from __future__ import annotations
 
 import enum
+import hashlib
 import time
 import uuid
 from array import array
@@ -49,6 +50,7 @@ class SkipReason(enum.StrEnum):
     BLOCKED = "blocked"  # parked behind an earlier event or a missing version
     GIVEN_UP = "given_up"  # dead, and awaiting the on_dead callback
     REPEATED = "repeated"  # it has been retried or released since a page showed it
+    CHANGED = "changed"  # it has failed again since a page showed it
 
 
 #: Skip reason by row number; None if not skipped.
@@ -74,6 +76,10 @@ class SelectedDeadLetters:
 
     def __getitem__(self, index: int) -> int:
         return self._numbers[index]
+
+    def digest(self) -> str:
+        """Return a text that is equal for two selections only if they have the same rows."""
+        return hashlib.sha256(self._numbers).hexdigest()
 
     def pages(self) -> Iterator[tuple[list[int], list[int]]]:
         """Yield each page's numbers, and the subset that are first for their key."""

@@ -74,8 +74,7 @@ def _parse_context(text: str) -> tuple[str, str]:
     name, separator, value = text.partition("=")
     if not separator or not can_be_context(name, value):
         raise InvalidFilter(
-            f"--context: must be NAME=VALUE with a name and a value that context.bind accepts, such as tenant=acme; "
-            f"got {text!r}"
+            f"--context: must be NAME=VALUE with a valid context name and value, such as tenant=acme; got {text!r}"
         )
     return name, value
 

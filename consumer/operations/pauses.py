@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from datetime import datetime
+
 from consumer.ledger import Connection, Operations
 from consumer.ledger.pauses import Pauses
 from outbox.errors import SettingsError
@@ -19,12 +21,14 @@ def set_paused(
     force: bool = False,
     by: str | None = None,
     reason: str | None = None,
+    paused_at: datetime | None = None,
 ) -> bool:
     """Pause or resume a consumer, and return whether that changed its state.
 
     Args:
         force: Accept a name that is not registered, such as a consumer that has not started yet.
         by, reason: Who pauses it and why. They are shown with its state.
+        paused_at: Resume only if the current pause began then.
 
     Raises:
         SettingsError: The consumer is neither registered nor paused, or the reason is too long.
@@ -37,7 +41,9 @@ def set_paused(
         raise SettingsError(
             f"consumer {operations.consumer!r} is not registered in schema {operations.schema!r}{others}"
         )
-    return pauses.begin(connection, _storable(by), _storable(reason)) if paused else pauses.end(connection)
+    if paused:
+        return pauses.begin(connection, _storable(by), _storable(reason))
+    return pauses.end(connection, paused_at)
 
 
 def _storable(text: str | None) -> str | None:

@@ -47,6 +47,7 @@ SKIP_EXPLANATIONS = {
     SkipReason.BLOCKED: "they wait for an earlier event or a missing version of their key; resolve that first",
     SkipReason.GIVEN_UP: "they were already given up, and become dead letters when a worker has run on_dead",
     SkipReason.REPEATED: "they have already been retried or released",
+    SkipReason.CHANGED: "they have failed again since the page was shown; choose the action again to include them",
 }
 
 

@@ -50,9 +50,10 @@ def retry(
         if row.is_blocked:
             return SkipReason.BLOCKED
         reason = _skip_reason(row)
-        if shown_at is None or reason not in (None, SkipReason.RUNNING):
-            return reason
-        return SkipReason.REPEATED if row.is_due or row.is_leased or row.last_failed_at > shown_at else None
+        is_still_waiting = reason in (None, SkipReason.RUNNING)
+        if shown_at and is_still_waiting and (row.is_due or row.is_leased):
+            return SkipReason.REPEATED
+        return reason or _change_since(shown_at, row)
 
     def step(numbers: Sequence[int], _first: Sequence[int]) -> Results:
         results = _examine(connection, operations, numbers, skip_reason, dry_run)
@@ -85,18 +86,23 @@ def give_up(
     chosen: SelectedDeadLetters,
     *,
     queues: Transport | None = None,
+    shown_at: datetime | None = None,
     dry_run: bool = False,
 ) -> Iterator[Progress]:
     """Dead-letter waiting events with the reason ``given_up``. Otherwise like `retry`.
 
     Args:
         queues: Receives the status of jobs after each page. PostgreSQL is authoritative, so a failure is only logged.
+        shown_at: Skip the events that have failed since then, because only that may have made them match.
     """
     actions = operations.waiting_actions
     failed: dict[str, dict[uuid.UUID, Settled]] = defaultdict(dict)
 
+    def skip_reason(row: WaitingRow) -> SkipReason | None:
+        return _skip_reason(row) or _change_since(shown_at, row)
+
     def step(numbers: Sequence[int], _first: Sequence[int]) -> Results:
-        results = _examine(connection, operations, numbers, _skip_reason, dry_run)
+        results = _examine(connection, operations, numbers, skip_reason, dry_run)
         if dry_run:
             return results
         if actions.may_have_callback(connection):
@@ -116,6 +122,10 @@ def give_up(
             queues = None  # each further page could wait for a timeout
         failed.clear()
         yield progress
+
+
+def _change_since(shown_at: datetime | None, row: WaitingRow) -> SkipReason | None:
+    return SkipReason.CHANGED if shown_at and row.last_failed_at > shown_at else None
 
 
 def _examine(

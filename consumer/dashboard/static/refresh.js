@@ -46,7 +46,7 @@
     const page = new DOMParser().parseFromString(response.text, "text/html");
     const fresh = page.querySelector("main");
     if (!response.ok || !fresh) throw new Error(page.querySelector("#error")?.textContent || unexpected(response));
-    if (main.querySelector("input:checked, select:focus")) return; // a selection must not move to other rows
+    if (main.querySelector("input:checked, select:focus")) return checkOutages(); // a selection must not move to other rows
     patch(main, fresh);
     title = main.querySelector(".error[role=alert]") ? `${UNAVAILABLE} · outbox` : page.title;
     updatedAt = Date.now();

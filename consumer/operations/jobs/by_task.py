@@ -9,7 +9,7 @@ import uuid
 from collections import Counter
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
-from datetime import datetime
+from datetime import UTC, datetime
 from typing import Final
 
 from consumer.handlers.enqueueing import configured_schema
@@ -132,16 +132,17 @@ def select(
         connection, store = outbox or (admin.connection, Store(configured_schema("OUTBOX_SCHEMA")))
         recorded = read_outbox(connection, store, admin.lists, queue, wanted.type, wanted.recorded_by)
     found: dict[str, tuple[str, str]] = {}
-    due_by_ms = None if "delayed" in statuses else wanted.added_by_ms
+    # A job that has become ready since the confirmation was not counted among the ready ones.
+    entered_by_ms = None if "delayed" in statuses else wanted.added_by_ms
     for status in statuses:
-        types = admin.lists.bulk.types(queue, status, wanted.added_by_ms, due_by_ms)
+        types = admin.lists.bulk.types(queue, status, wanted.added_by_ms, entered_by_ms)
         found.update((job_id, (type, status)) for job_id, type in types.items() if wanted.type in (None, type))
     outcomes = admin.outcomes(queue, found.keys() | recorded.jobs.keys())
     leftovers = [job_id for job_id in found if JOB_STATUS.get(outcomes.get(job_id)) == "cancelled"]
     unlisted = {job_id: job for job_id, job in recorded.jobs.items() if job_id not in found and job_id not in outcomes}
-    if due_by_ms is not None:
+    if entered_by_ms is not None:
         unlisted = {job_id: (type, status) for job_id, (type, status) in unlisted.items() if status != "delayed"}
-    found |= _with_status_in_redis(admin, queue, unlisted)
+    found |= _with_status_in_redis(admin, queue, unlisted, entered_by_ms)
     consumer = admin.ledger_name(queue)
     jobs = {job_id: (consumer, *job) for job_id, job in found.items() if job_id not in outcomes}
     through = 0
@@ -158,12 +159,20 @@ def select(
     return selected
 
 
-def _with_status_in_redis(admin: JobAdmin, queue: str, jobs: dict[str, tuple[str, str]]) -> dict[str, tuple[str, str]]:
-    """Correct the statuses of the `OutboxJobs` that are published. Redis marks one whose data it lost as failed."""
+def _with_status_in_redis(
+    admin: JobAdmin, queue: str, jobs: dict[str, tuple[str, str]], entered_by_ms: int | None
+) -> dict[str, tuple[str, str]]:
+    """Correct the statuses of the `OutboxJobs` that are published. Redis marks one whose data it lost as failed.
+
+    Omit a job that Redis had with another status at `entered_by_ms`.
+    """
+    bound = None if entered_by_ms is None else datetime.fromtimestamp(entered_by_ms / 1000, UTC)
     corrected = dict(jobs)
     for batch in _batches(list(jobs)):
         for state in admin.lists.bulk.states(queue, list(map(str, batch))):
-            if state.status in ("delayed", "ready", "running", "completed"):
+            if bound and state.added_at and state.since and state.added_at <= bound < state.since:
+                del corrected[str(state.id)]
+            elif state.status in ("delayed", "ready", "running", "completed"):
                 corrected[str(state.id)] = type_of(state), state.status
     return corrected
 

@@ -1,6 +1,7 @@
 """The rule of `consumer.dashboard.actions`, checked for every route that changes something."""
 
 import re
+import time
 import uuid
 from collections.abc import Callable
 from contextlib import closing
@@ -12,6 +13,7 @@ import pytest
 import redis
 
 from consumer import Consumer
+from consumer.dashboard import jobs as job_pages
 from consumer.dashboard.security import SESSION_ENDPOINTS
 from consumer.ledger.pauses import Pauses
 from consumer.worker import Worker
@@ -147,7 +149,7 @@ def test_action_does_once_what_its_page_showed(name, rows, mailer):
 
     other_instance = mailer.client()
     repeated = action.send(other_instance, **csrf_field(other_instance.get("/")))
-    assert re.search("ha[ds] already", messages(repeated)[0])
+    assert "had already" in messages(repeated)[0]
     assert repeated.request.url == following.request.url
     assert stored(rows, mailer) == after
 
@@ -165,19 +167,19 @@ def test_resume_does_not_end_a_later_pause(rows, mailer):
 
 @pytest.mark.long
 @pytest.mark.parametrize(
-    "since_then",
+    ("since_then", "message"),
     [
-        "last_failed_at = clock_timestamp()",  # a worker has run it, and it has failed again
-        "lease = gen_random_uuid()",  # a worker is running it
+        ("last_failed_at = clock_timestamp()", "1 skipped (1): they have failed again"),
+        ("lease = gen_random_uuid()", "1 waiting event had already been retried"),  # a worker is running it
     ],
 )
-def test_repeated_retry_costs_no_attempt(rows, database_url, since_then):
+def test_repeated_retry_costs_no_attempt(rows, database_url, since_then, message):
     waiting(rows)
     browser = log_in(client(database_url))
     retry = form(browser.get("/consumers/wallet/"), "Retry now")
     retry.send(browser)
     rows.db.execute(f"UPDATE message_failures SET next_attempt_at = '{LATER}', {since_then}")  # noqa: S608 - constant
-    assert messages(retry.send(browser)) == ["1 waiting event had already been retried or become due."]
+    assert messages(retry.send(browser))[0].startswith(message)
     assert rows.all("SELECT next_attempt_at > now() FROM message_failures") == [(True,)]
 
 
@@ -197,6 +199,43 @@ def test_older_rows_that_come_to_match_are_confirmed_again(rows, database_url):
 
 
 @pytest.mark.long
+@pytest.mark.parametrize(
+    ("since_then", "given_up"),
+    [
+        ("UPDATE message_failures SET last_failed_at = now()", ["k1", "k3"]),
+        (
+            "DELETE FROM message_failures WHERE key = 'k1';"
+            "UPDATE message_failures SET error_class = 'KeyError', last_failed_at = now() WHERE key = 'k2'",
+            ["k3"],
+        ),
+    ],
+    ids=["same rows fail again", "one takes the place of another"],
+)
+def test_give_up_takes_only_the_rows_that_were_counted(rows, database_url, since_then, given_up):
+    for key, error in (("k1", "KeyError"), ("k2", "OSError"), ("k3", "KeyError")):
+        waiting(rows, key=key, error_class=error)
+    browser = log_in(client(database_url))
+    give_up = form(browser.get(link(browser.get(WALLET), "Give up: KeyError")))
+    rows.db.execute(since_then)
+    give_up.send(browser)
+    assert [key for (key,) in rows.all("SELECT key FROM dead_letters ORDER BY key")] == given_up
+
+
+@pytest.mark.long
+def test_cancellation_does_not_count_a_job_that_it_excludes(mailer, monkeypatch):
+    mailer.enqueue("send_receipt")
+    select = job_pages._select
+
+    def select_after_an_arrival(*arguments):
+        time.sleep(0.002)  # bounds are in milliseconds
+        mailer.enqueue("send_receipt")
+        return select(*arguments)
+
+    monkeypatch.setattr(job_pages, "_select", select_after_an_arrival)
+    assert messages(confirm(mailer.client(), "/jobs/mail/cancel")) == ["1 job cancelled."]
+
+
+@pytest.mark.long
 def test_duration_means_the_same_time_when_the_form_is_sent(rows, database_url):
     for age in ("3 hours", "1 hour", "3 hours"):
         dead(rows, created_at=rows.all(f"SELECT now() - interval '{age}'")[0][0])
@@ -209,7 +248,10 @@ def test_duration_means_the_same_time_when_the_form_is_sent(rows, database_url):
 
 @pytest.mark.long
 @pytest.mark.parametrize("route", ["outbox", "redis"])
-def test_job_that_was_delayed_at_the_confirmation_is_not_among_the_ready_ones(rows, mailer, route):
+@pytest.mark.parametrize("is_overdue", [False, True], ids=["not due", "overdue"])
+def test_job_that_was_delayed_at_the_confirmation_is_not_among_the_ready_ones(
+    rows, mailer, monkeypatch, route, is_overdue
+):
     """One of the ready jobs leaves, so that the count alone cannot reveal the other's arrival."""
     gone, ready = mailer.enqueue("send_receipt", "send_receipt")
     later = Job(queue="mail", type="send_receipt", payload={}, run_at=timedelta(days=1))
@@ -226,15 +268,18 @@ def test_job_that_was_delayed_at_the_confirmation_is_not_among_the_ready_ones(ro
                     and jobs.state(mailer.servers[1], "mail", later.id, prefix=mailer.prefix)
                 )
             )
+    server = mailer.stack.enter_context(redis.Redis.from_url(mailer.servers[1]))
+    [key] = server.keys(f"{mailer.prefix}*:job:{later.id}")
+    if is_overdue:  # it stays delayed while no worker runs
+        server.hset(key, ":due", 0)
+        monkeypatch.setattr("consumer.operations.jobs.outbox_jobs._status", lambda *_: "ready")
     browser = mailer.client()
     cancel = form(browser.get("/jobs/mail/cancel?status=ready"), "Cancel 2 jobs")
     confirm(browser, f"/jobs/mail/{gone}/cancel")
-    with redis.Redis.from_url(mailer.servers[1]) as server:  # as a worker does when the job is due
-        [key] = server.keys(f"{mailer.prefix}*:job:{later.id}")
-        queue = key.decode().split(":job:")[0]
-        server.zrem(f"{queue}:delayed", str(later.id))
-        server.rpush(f"{queue}:ready:normal", str(later.id))
-        server.hset(key, ":status", "ready")
+    queue = key.decode().split(":job:")[0]
+    server.zrem(f"{queue}:delayed", str(later.id))  # as a worker does when the job is due
+    server.rpush(f"{queue}:ready:normal", str(later.id))
+    server.hset(key, mapping={":status": "ready", ":since": int(time.time() * 1000)})
     assert messages(cancel.send(browser))[0] == "1 job cancelled."
     assert [mailer.status(ready), mailer.status(later.id)] == ["cancelled", "ready"]
 
@@ -268,3 +313,12 @@ def test_another_tab_does_not_take_the_message(rows, database_url):
     browser.post(discard.action, data=discard.fields)
     assert messages(browser.get("/", headers={"X-Refresh": "1"})) == []
     assert messages(browser.get("/")) == ["1 dead letter discarded."]
+
+
+@pytest.mark.long
+def test_action_in_an_outage_can_be_sent_again(rows, database_url):
+    dead(rows)
+    discard = offered(log_in(client(database_url)), CASES["discard"])
+    cut_off = log_in(client())
+    page = discard.send(cut_off, **csrf_field(cut_off.get("/")))
+    assert (page.status_code, "send it again" in page.text, link(page, "Go back")) == (503, True, DEAD)

@@ -126,3 +126,24 @@ def test_filter_outlasts_an_action_and_going_back(browser, tenants, mailer, rows
         page.get_by_role("button", name="Discard 1 dead letter").click()
         page.get_by_text("1 dead letter discarded.").wait_for()
     assert rows.numbers() == [3, 4, 5, 6]
+
+
+def test_action_returns_to_the_same_position_with_a_message_that_can_be_dismissed(browser, mailer, rows):
+    for _ in range(25):
+        rows.add_dead_letter(uuid.uuid4())
+    with operator(browser, mailer, "/dead/wallet/?type=credited&key=") as page:
+        page.get_by_label("Dead letter 15").check()
+        page.get_by_role("button", name="Discard…").click()
+        page.get_by_role("button", name="Discard 1 dead letter").click()
+        page.get_by_role("button", name="Dismiss").click()
+        assert page.get_by_role("status").count() == 0
+        assert page.evaluate("scrollY") > LAPTOP["height"]
+
+
+def test_form_can_be_sent_again_after_an_aborted_request(browser, mailer):
+    with operator(browser, mailer, "/consumers/") as page:
+        page.route("**/pause", lambda route: route.abort("aborted"), times=1)
+        page.get_by_role("button", name="Pause mailer").click(no_wait_after=True)
+        page.wait_for_timeout(2100)
+        page.get_by_role("button", name="Pause mailer").click()
+        assert page.get_by_role("status").text_content() == "Paused consumer mailer."

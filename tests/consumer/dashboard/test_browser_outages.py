@@ -6,6 +6,7 @@ from urllib.parse import urlsplit
 import pytest
 from playwright.sync_api import expect
 
+from outbox import Job, jobs
 from outbox.postgres import schema
 from tests.support.browser import browser as browser
 from tests.support.browser import open_page, serve
@@ -63,3 +64,16 @@ def test_open_pages_report_that_the_dashboard_hangs(browser, database_url, redis
             for page in pages:
                 expect(page.locator("#outage")).to_be_hidden(**PATIENT)
             expect(overview.get_by_role("heading", level=1)).not_to_have_text("Status unavailable")
+
+
+def test_pages_of_jobs_report_that_redis_has_stopped(browser, database_url, own_valkey):
+    server = own_valkey()
+    jobs.enqueue(server.url, job := Job(queue="mail", type="send", payload={}))
+    with serve(database_url, server.url) as url, open_page(browser, url) as page:
+        page.goto(f"{url}/jobs/mail/{job.id}")
+        selecting = tab(page, f"{url}/jobs/mail/")
+        selecting.get_by_role("checkbox").check()
+        expect(selecting.get_by_text("does not refresh")).to_be_visible()
+        server.stop()
+        for each in (page, selecting):
+            expect(each.locator("#outage")).to_contain_text("Redis", **PATIENT)

@@ -99,6 +99,8 @@ def test_unavailable_database_does_not_hide_the_others(database_url: str) -> Non
     assert "/dead/wallet/" in index.text
     for page in (index, unknown):
         assert ("/billing (schema public)" in page.text, PASSWORD in page.text) == (True, False)
+    assert "/billing (schema public)" in browser.get("/").text
+    assert (browser.get("/outages?name=wallet").json, len(browser.get("/outages").json)) == ([], 1)
 
 
 @pytest.mark.long

@@ -104,7 +104,7 @@ def test_queue_page_refreshes_until_a_job_is_selected_or_the_queue_is_large(brow
             return urlsplit(requests[-1]).path
 
         page.get_by_role("checkbox").check()
-        assert [next_request(), next_request()] == ["/jobs/mail/"] * 2
+        eventually(lambda: next_request() == "/outages")  # asked instead of using the reply
         assert page.get_by_role("checkbox").count() == 1
         page.get_by_role("checkbox").uncheck()
         next_request()
