@@ -12,7 +12,7 @@ from typing import Any, TypeAlias
 
 from outbox.errors import SettingsError
 from outbox.loggers import Logger
-from outbox.settings.values import clean, decode
+from outbox.settings.values import clean
 from outbox.text.redaction import redact, remember
 
 _log = Logger("outbox")
@@ -34,9 +34,9 @@ def read_secret(variable: str, file: str) -> str:
         SettingsError: The file is empty or unreadable.
     """
     try:
-        text = clean(decode(Path(file).read_bytes()))
+        text = clean(Path(file).read_text(encoding="utf-8-sig"))
     except UnicodeDecodeError:
-        raise SettingsError(f"{variable}_FILE: {file!r} is not a text file") from None
+        raise SettingsError(f"{variable}_FILE: {file!r} is not a text file in UTF-8") from None
     except OSError as error:
         if any(character in file for character in "@=") or "://" in file:  # may contain a password
             raise SettingsError(

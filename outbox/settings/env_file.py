@@ -12,7 +12,7 @@ from dotenv import load_dotenv
 from dotenv.parser import parse_stream
 
 from outbox.errors import SettingsError
-from outbox.settings.values import clean, decode
+from outbox.settings.values import clean
 
 #: Variables that commands or libpq read without a settings class.
 _READ_DIRECTLY = re.compile(
@@ -39,18 +39,23 @@ def load_environment(files: Sequence[Path]) -> None:
 
 def _read(file: Path) -> str:
     try:
-        text = re.sub(r"\r*\n|\r", "\n", decode(file.read_bytes()))
+        text = file.read_text(encoding="utf-8-sig")
     except OSError as error:
         raise SettingsError(f"--env-file: cannot read {str(file)!r}: {error.strerror}") from None
     except UnicodeDecodeError as error:
         line = error.object.count(b"\n", 0, error.start) + 1
         raise SettingsError(f"--env-file: line {line} of {str(file)!r} is not UTF-8; save the file as UTF-8") from None
-    text = re.sub(r"(?m)^\ufeff+", "", text)  # concatenated files have a byte order mark each
+    _refuse_malformed_lines(file, text)
+    return text
+
+
+def _refuse_malformed_lines(file: Path, text: str) -> None:
+    """python-dotenv only logs a line that it cannot parse, and accepts almost any text as a name."""
     for binding in parse_stream(io.StringIO(text)):
         source = binding.original.string
         if binding.error or "\0" in source or not re.fullmatch(r"[\w.-]*", binding.key or ""):
             line = binding.original.line + source[: -len(source.lstrip())].count("\n")
             raise SettingsError(
-                f"--env-file: line {line} of {str(file)!r} is not NAME=value; check its quotes, and that it is UTF-8"
+                f"--env-file: line {line} of {str(file)!r} is not NAME=value; check its quotes, "
+                "remove invisible characters such as a byte order mark, and save the file as UTF-8"
             )
-    return text

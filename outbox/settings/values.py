@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import codecs
 import re
 from decimal import Decimal
 from typing import Final
@@ -30,16 +29,6 @@ def clean(value: str) -> str:
     if len(value) > 1 and value[0] + value[-1] in ('""', "''", "\u201c\u201d", "\u2018\u2019"):
         return value[1:-1].strip()
     return value
-
-
-def decode(data: bytes) -> str:
-    """Decode UTF-8, or UTF-16 with a byte order mark, which Windows PowerShell writes.
-
-    Raises:
-        UnicodeDecodeError: The data is in neither encoding.
-    """
-    is_utf16 = len(data) > 2 and data.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE))
-    return data.decode("utf-16" if is_utf16 else "utf-8-sig")
 
 
 def ungrouped(value: str) -> str:

@@ -155,16 +155,26 @@ def test_libpq_variables_replace_the_url() -> None:
     assert conninfo_to_dict(database_url_from_environment()) == {}
 
 
-@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16"])
-def test_env_files(tmp_path: Path, encoding: str) -> None:
-    (tmp_path / "a").write_bytes("A=1\r\nexport B='é' # note\r\nC=file\r\nD=first".encode(encoding))
-    (tmp_path / "b").write_bytes("D=${A}2\n".encode(encoding))
+@pytest.mark.parametrize("newline", ["\n", "\r\n", "\r"])
+@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig"])
+def test_env_files(tmp_path: Path, encoding: str, newline: str) -> None:
+    (tmp_path / "a").write_text("A=1\nexport B='é\nè' # note\nC=file\nD=first", encoding, newline=newline)
+    (tmp_path / "b").write_text("D=${A}2\n", encoding, newline=newline)
     os.environ["C"] = "environment"
     load_environment([tmp_path / "a", tmp_path / "b"])
-    assert [os.environ[name] for name in "ABCD"] == ["1", "é", "environment", "12"]
+    assert [os.environ[name] for name in "ABCD"] == ["1", "é\nè", "environment", "12"]
 
 
-@pytest.mark.parametrize("line", [b'B="Qv9', b"B: Qv9", b"redis://:Qv9@h", b"B=Qv9\xe9"])
+@pytest.mark.parametrize("encoding", ["utf-16", "utf-16-le", "utf-16-be", "cp1252"])
+def test_env_file_in_another_encoding_is_refused(tmp_path: Path, encoding: str) -> None:
+    (tmp_path / "a").write_text("A=café\n", encoding)
+    with pytest.raises(SettingsError, match="save the file as UTF-8"):
+        load_environment([tmp_path / "a"])
+
+
+@pytest.mark.parametrize(
+    "line", [b'B="Qv9', b"B: Qv9", b"redis://:Qv9@h", b"B=Qv9\xe9", b"B=Qv9\0", b"\xef\xbb\xbfB=Qv9"]
+)
 def test_malformed_env_file_line_is_located_but_not_shown(tmp_path: Path, line: bytes) -> None:
     (tmp_path / "a").write_bytes(b"A=1\n\n" + line)
     with pytest.raises(SettingsError, match="line 3 ") as raised:
