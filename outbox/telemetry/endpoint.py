@@ -1,31 +1,23 @@
 """The HTTP server of ``outbox relay`` and ``consumer run``: ``/livez``, ``/readyz`` and ``/metrics``.
 
-It must respond while the rest of the process hangs, and no client may block it or event processing. Each connection has
-its own thread and a short timeout. At the connection limit, the oldest is closed.
+It must respond while the rest of the process hangs or another client stalls. The standard library's server therefore
+gives each connection its own thread and a short timeout. It is meant for a private port, so it has no connection limit.
 
 Processing does not depend on this server. If the port is taken, for example by an exiting predecessor, the server logs
 a warning and keeps retrying.
-
-The standard library does the parsing (`http.server`) and threading (`socketserver`). Its `ThreadingHTTPServer` alone is
-not sufficient: it starts an unlimited number of threads, buffers up to 6 MB of headers per connection, leaves the port
-bound in forked children, and busy-loops if a handler closes its socket. Subclassing it would save no code and add a
-reverse name lookup when binding.
 """
 
 from __future__ import annotations
 
-import errno
 import json
 import socket
 import threading
 import time
-import weakref
 from collections.abc import Iterator
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager
 from dataclasses import asdict
 from http import HTTPStatus
 from http.server import BaseHTTPRequestHandler
-from io import BufferedIOBase
 from socketserver import ThreadingTCPServer
 from typing import Any, Final, Protocol
 
@@ -52,12 +44,10 @@ class MetricsRenderer(Protocol):
 
 #: Timeout for each socket read or write.
 _CLIENT_TIMEOUT_SECONDS: Final = 5.0
-#: Maximum combined size of the request line and headers.
-_MAX_REQUEST_BYTES: Final = 16_384
-#: Maximum number of concurrent connections.
-_MAX_CONNECTIONS: Final = 64
 #: Delay between attempts to bind the port.
 _BIND_RETRY_SECONDS: Final = 5.0
+#: Delay after a connection could not be accepted.
+_ACCEPT_RETRY_SECONDS: Final = 0.1
 _NO_METRICS: Final = missing_extra("collecting metrics", "metrics") + "\n"
 
 
@@ -105,29 +95,14 @@ def serve(host: str, port: int, health: Health, metrics: MetricsRenderer | None,
         with server:
             _log.info("health endpoint listening on %s port %d", host, server.port, extra={"action": "monitor_started"})
             server.timeout = 0.5
-            while not stop.is_set() and not server.socket_lost:
+            while not stop.is_set():
                 server.handle_request()
-
-
-#: Errors from accept() when the socket was closed or its descriptor reused.
-_SOCKET_LOST_ERRORS: Final = (errno.EBADF, errno.ENOTSOCK, errno.EINVAL, errno.EOPNOTSUPP)
-_listening: Final = weakref.WeakSet["EndpointServer"]()
-
-
-def _close_inherited_sockets() -> None:
-    """Close listening sockets in a forked child, which could outlive the parent and keep the port bound."""
-    for server in list(_listening):
-        server.socket.close()
-
-
-register_at_fork(after_in_child=_close_inherited_sockets)
 
 
 class EndpointServer(ThreadingTCPServer):
     """Listens on construction. Port 0 selects a free port.
 
-    Attributes:
-        socket_lost: The socket was closed externally, e.g. by a handler that closes all file descriptors.
+    The base class is not `ThreadingHTTPServer`, which waits for a reverse name lookup before it listens.
 
     Raises:
         OSError: The address cannot be bound.
@@ -135,7 +110,6 @@ class EndpointServer(ThreadingTCPServer):
 
     allow_reuse_address = True
     daemon_threads = True
-    block_on_close = False
     request_queue_size = 128
 
     def __init__(self, host: str, port: int, health: Health, metrics: MetricsRenderer | None) -> None:
@@ -144,11 +118,11 @@ class EndpointServer(ThreadingTCPServer):
         except UnicodeError:
             raise OSError("invalid host name") from None
         self.address_family = family
-        self.health, self.metrics, self.socket_lost = health, metrics, False
-        self._connections: dict[int, socket.socket] = {}
-        self._lock = threading.Lock()
+        self.health = health
+        self.metrics = metrics
         super().__init__((str(address[0]), int(address[1])), _RequestHandler)
-        _listening.add(self)
+        # A forked child could outlive this process and keep the port bound.
+        register_at_fork(after_in_child=self.socket.close)
 
     @property
     def port(self) -> int:
@@ -158,45 +132,13 @@ class EndpointServer(ThreadingTCPServer):
     def get_request(self) -> tuple[socket.socket, Any]:
         try:
             return super().get_request()
-        except OSError as error:
-            if error.errno in (errno.EMFILE, errno.ENFILE):  # the connection stays queued: avoid a busy loop
-                time.sleep(0.1)
-            elif error.errno in _SOCKET_LOST_ERRORS:
-                self.socket_lost = True
-                self.socket.detach()  # the descriptor may now belong to another file, so do not close it
+        except OSError:
+            # Without a free file descriptor the connection stays queued, and the base class would retry in a busy loop.
+            time.sleep(_ACCEPT_RETRY_SECONDS)
             raise
-
-    def process_request(self, request: Any, client_address: Any) -> None:
-        with self._lock:
-            if len(self._connections) >= _MAX_CONNECTIONS:
-                oldest = self._connections.pop(next(iter(self._connections)))
-                with suppress(OSError):
-                    oldest.shutdown(socket.SHUT_RDWR)  # its thread reads EOF
-            self._connections[id(request)] = request
-        super().process_request(request, client_address)
-
-    def shutdown_request(self, request: Any) -> None:
-        with self._lock:
-            self._connections.pop(id(request), None)
-        super().shutdown_request(request)
 
     def handle_error(self, request: Any, client_address: Any) -> None:
         _log.debug("HTTP request failed", exc_info=True)
-
-
-class _LimitedReader:
-    """Truncates a request after `size` bytes. Otherwise each connection could buffer 100 headers of 64 kB."""
-
-    def __init__(self, stream: BufferedIOBase, size: int) -> None:
-        self._stream, self._remaining = stream, size
-
-    def readline(self, limit: int) -> bytes:
-        line = self._stream.readline(min(limit, self._remaining))
-        self._remaining -= len(line)
-        return line
-
-    def close(self) -> None:
-        self._stream.close()
 
 
 class _RequestHandler(BaseHTTPRequestHandler):
@@ -204,11 +146,8 @@ class _RequestHandler(BaseHTTPRequestHandler):
 
     server: EndpointServer
     timeout = _CLIENT_TIMEOUT_SECONDS
-    server_version, sys_version = "outbox", ""
-
-    def setup(self) -> None:
-        super().setup()
-        self.rfile = _LimitedReader(self.rfile, _MAX_REQUEST_BYTES)  # type: ignore[assignment]  # duck-typed reader
+    server_version = "outbox"
+    sys_version = ""
 
     def do_GET(self) -> None:
         path = self.path.partition("?")[0]

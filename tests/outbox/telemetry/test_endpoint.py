@@ -1,4 +1,4 @@
-"""The HTTP endpoint's responses and its tolerance of slow clients, bad requests and lost sockets."""
+"""The HTTP endpoint's responses and its tolerance of slow clients, bad requests and unusable ports."""
 
 from __future__ import annotations
 
@@ -8,12 +8,12 @@ import logging
 import os
 import signal
 import socket
-import subprocess
-import sys
+import struct
 import threading
 import time
 from collections.abc import Iterator
-from contextlib import ExitStack, closing
+from contextlib import ExitStack
+from unittest import mock
 
 import pytest
 
@@ -95,21 +95,71 @@ def test_malformed_request_is_ignored_silently(port: int, sent: bytes, capfd: py
     assert capfd.readouterr() == ("", "")
 
 
-def test_idle_clients_do_not_block_the_server(port: int, monkeypatch: pytest.MonkeyPatch) -> None:
-    """The server responds without waiting for them to time out, and its thread count stays bounded."""
+def test_client_that_resets_its_connection_is_ignored_silently(
+    port: int, caplog: pytest.LogCaptureFixture, capfd: pytest.CaptureFixture[str]
+) -> None:
+    caplog.set_level(logging.DEBUG, "outbox.monitor")
+    with socket.create_connection(("127.0.0.1", port)) as client:
+        assert health(port)[0] == 200  # so the earlier connection has been accepted
+        client.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
+    eventually(lambda: "ConnectionResetError" in caplog.text)
+    assert capfd.readouterr() == ("", "")
+
+
+def test_idle_clients_block_neither_probes_nor_shutdown(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("outbox.telemetry.endpoint._RequestHandler.timeout", 3600)
-    threads_before = threading.active_count()
-    with ExitStack() as stack:
-        for _ in range(100):
-            stack.enter_context(closing(socket.create_connection(("127.0.0.1", port))))
-        assert health(port)[0] == 200
-        eventually(lambda: threading.active_count() <= threads_before + 64)
+    with ExitStack() as clients, EndpointServer("127.0.0.1", 0, Health({}, 3600), None) as server:
+        for _ in range(20):  # all wait in the listen queue
+            clients.enter_context(socket.create_connection(("127.0.0.1", server.port), timeout=5))
+        threading.Thread(target=server.serve_forever, args=(0.01,), daemon=True).start()
+        assert health(server.port)[0] == 200
+        server.shutdown()
 
 
-def test_request_size_is_limited(port: int) -> None:
+def test_idle_client_is_disconnected(port: int, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("outbox.telemetry.endpoint._RequestHandler.timeout", 0.01)
     with socket.create_connection(("127.0.0.1", port), timeout=60) as client:
-        client.sendall(b"GET /livez HTTP/1.0\r\nX: " + b"x" * 20_000)  # an unterminated header
-        assert client.recv(12) == b"HTTP/1.0 200"
+        assert client.recv(1) == b""
+
+
+def test_lack_of_file_descriptors_causes_no_busy_loop(port: int) -> None:
+    attempts = []
+
+    def accept() -> None:
+        attempts.append(time.monotonic())
+        raise OSError(errno.EMFILE, os.strerror(errno.EMFILE))
+
+    failing = mock.patch("socketserver.TCPServer.get_request", side_effect=accept)
+    with failing, socket.create_connection(("127.0.0.1", port)):
+        eventually(lambda: len(attempts) >= 2)
+    assert attempts[1] - attempts[0] > 0.05
+    assert health(port)[0] == 200
+
+
+def test_listening_needs_no_reverse_name_lookup() -> None:
+    with mock.patch("socket.gethostbyaddr") as lookup, EndpointServer("127.0.0.1", 0, Health({}, 3600), None):
+        lookup.assert_not_called()
+
+
+def test_ipv6_host() -> None:
+    try:
+        socket.create_server(("::1", 0), family=socket.AF_INET6).close()
+    except OSError:
+        pytest.skip("the loopback interface has no IPv6 address")
+    with EndpointServer("::1", 0, Health({}, 3600), None) as server:
+        assert server.server_address[0] == "::1"
+
+
+def test_successor_binds_the_port_at_once() -> None:
+    with EndpointServer("127.0.0.1", 0, Health({}, 3600), None) as server:
+        port = server.port
+        with socket.create_connection(("127.0.0.1", port), timeout=60) as client:
+            client.sendall(b"GET /livez HTTP/1.0\r\n\r\n")
+            server.handle_request()
+            while client.recv(4096):  # the server closes first, so its side stays in TIME_WAIT
+                pass
+    with EndpointServer("127.0.0.1", port, Health({}, 3600), None) as successor:
+        assert successor.port == port
 
 
 def bind_warnings(caplog: pytest.LogCaptureFixture) -> int:
@@ -161,33 +211,6 @@ def test_forked_child_does_not_keep_the_port_bound() -> None:
     finally:
         os.kill(fork, signal.SIGKILL)
         os.waitpid(fork, 0)
-
-
-#: Starts the server, then closes all file descriptors.
-_CLOSE_DESCRIPTORS = """
-import os, socket, sys, threading, time
-from contextlib import suppress
-from outbox.telemetry.health import Health
-from outbox.telemetry.endpoint import serve
-port = int(sys.argv[1])
-threading.Thread(target=serve, args=("127.0.0.1", port, Health({}, 3600), None, threading.Event())).start()
-while socket.socket().connect_ex(("127.0.0.1", port)):
-    time.sleep(0.01)
-os.closerange(3, 100)
-print("closed", flush=True)
-"""
-
-
-@pytest.mark.long
-def test_server_rebinds_after_its_socket_is_closed() -> None:
-    port = random_free_port()
-    with subprocess.Popen([sys.executable, "-c", _CLOSE_DESCRIPTORS, str(port)], stdout=subprocess.PIPE) as process:
-        try:
-            assert process.stdout
-            assert process.stdout.readline() == b"closed\n"
-            eventually(lambda: health(port)[0] == 200, ignoring=(OSError,))
-        finally:
-            process.kill()
 
 
 def test_monitored_serves_until_the_block_exits(heartbeat: Heartbeat) -> None:
