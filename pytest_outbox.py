@@ -17,12 +17,11 @@ import os
 import re
 import secrets
 import shutil
-import sys
 import tempfile
 import warnings
 from collections import Counter
 from collections.abc import Callable, Iterator
-from contextlib import AbstractContextManager, ExitStack, closing, contextmanager
+from contextlib import AbstractContextManager, ExitStack, closing, contextmanager, nullcontext
 from datetime import UTC, datetime
 from functools import partial
 from pathlib import Path
@@ -31,8 +30,6 @@ from typing import TYPE_CHECKING, Any, LiteralString, NoReturn, TypeVar
 import pytest
 
 if TYPE_CHECKING:
-    from types import FrameType
-
     import psycopg
     import sqlalchemy
 
@@ -430,15 +427,31 @@ def _remove_keys(url: str, pattern: str) -> None:
 
 # --- the running test ----------------------------------------------------------------------------------------------
 
-_running_test: FrameType | None = None  # read by outbox.test_runners.running_test
+_running_test: str | None = None  # a random ID, read by outbox.test_runners.running_test
+
+
+@contextmanager
+def _new_test() -> Iterator[None]:
+    global _running_test
+    outer = _running_test
+    _running_test = secrets.token_hex(16)
+    try:
+        yield
+    finally:
+        _running_test = outer
 
 
 @pytest.hookimpl(hookwrapper=True)
 def pytest_runtest_protocol() -> Iterator[None]:
-    global _running_test
-    outer, _running_test = _running_test, sys._getframe()
-    yield
-    _running_test = outer
+    with _new_test():
+        yield
+
+
+@pytest.hookimpl(hookwrapper=True)
+def pytest_fixture_setup(fixturedef: pytest.FixtureDef[Any]) -> Iterator[None]:
+    """Keep the idempotency keys of a shared fixture apart from those of the test that happens to run first."""
+    with nullcontext() if fixturedef.scope == "function" else _new_test():
+        yield
 
 
 # --- terminal summary ----------------------------------------------------------------------------------------------

@@ -69,8 +69,8 @@ def first_time(session: SyncCaller, scope: str, key: str | int | uuid.UUID, *, s
         for interceptor in drivers.interceptors[::-1]:
             if (is_new := interceptor.claim(session, connection, scoped_key)) is not None:
                 return is_new
-        if drivers.is_sqlite(connection) and (test := running_test()):
-            return sqlite_keys.insert(connection, test, scoped_key)
+        if drivers.is_sqlite(connection) and (test_id := running_test(connection)):
+            return sqlite_keys.insert(connection, test_id, scoped_key)
         raise drivers.other_database_error(session, connection, "first_time")
     with MissingTablesTranslator("consumer", schema):
         if isinstance(connection, psycopg.Connection):

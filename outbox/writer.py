@@ -102,7 +102,7 @@ class Writer:
             with self._writing():
                 binding_cursor(connection).execute(*self._insert(rows, "psycopg"))
         elif not drivers.is_postgresql(connection):
-            if not (intercepted or (drivers.is_sqlite(connection) and running_test())):
+            if not (intercepted or (drivers.is_sqlite(connection) and running_test(connection))):
                 raise drivers.other_database_error(session, connection, "record")
         elif drivers.is_sqlalchemy_connection(connection):
             self._insert_with_sqlalchemy(connection, rows)

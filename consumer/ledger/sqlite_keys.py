@@ -3,28 +3,16 @@
 from __future__ import annotations
 
 import sqlite3
-import threading
-import uuid
-from functools import lru_cache
-from types import FrameType
 
 from sqlalchemy import Connection
 
 # Alembic's `include_object` filter ignores a table with the ledger's name.
 _CREATE = "CREATE TABLE IF NOT EXISTS processed_messages (test text, key text, PRIMARY KEY (test, key))"
 _INSERT = "INSERT OR IGNORE INTO processed_messages VALUES (?, ?)"
-_lock = threading.Lock()
 
 
-def insert(connection: Connection | sqlite3.Connection, test: FrameType, key: tuple[str, ...]) -> bool:
+def insert(connection: Connection | sqlite3.Connection, test_id: str, key: tuple[str, ...]) -> bool:
     """Return whether the key is new in this test. Test suites empty only their own tables, so old keys remain."""
-    with _lock:
-        test_id = _test_id(test)
     execute = connection.exec_driver_sql if isinstance(connection, Connection) else connection.execute
     execute(_CREATE)
     return execute(_INSERT, (test_id, repr(key))).rowcount == 1
-
-
-@lru_cache(maxsize=8)  # the current test, and the runner's frames around it
-def _test_id(_test: FrameType) -> str:
-    return uuid.uuid4().hex

@@ -134,7 +134,7 @@ def _require_transaction(connection: Any) -> None:
             refuse_autocommit(connection.connection.dbapi_connection)
     elif is_postgresql(connection):
         refuse_autocommit(connection)
-    elif is_sqlite(connection) and (interceptors or running_test()):
+    elif is_sqlite(connection) and (interceptors or running_test(connection)):
         _refuse_sqlite_autocommit(connection)
 
 
@@ -228,7 +228,12 @@ def is_sqlite(session: Any) -> bool:
 
 def other_database_error(session: object, connection: Any, function: str) -> Exception:
     """Build the error for a database other than PostgreSQL."""
-    hint = "; SQLite works only in a running test or outbox.testing.capture()" if is_sqlite(connection) else ""
+    hint = ""
+    if is_sqlite(connection):
+        hint = (
+            "; SQLite works only in outbox.testing.capture(), and in a test that is run by unittest, Django "
+            "or pytest with the pytest_outbox plugin"
+        )
     if is_sqlalchemy_connection(connection):
         return SettingsError(f"{function} needs PostgreSQL, not {connection.dialect.name}{hint}")
     needed = "PostgreSQL" if connection is session else "Django on PostgreSQL"

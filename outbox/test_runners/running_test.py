@@ -1,50 +1,55 @@
-"""Detect a running test, in which SQLite may replace PostgreSQL.
+"""Identify the running test, in which SQLite may replace PostgreSQL.
 
-The only evidence is a test runner's function on a call stack of this process. Production code imports ``unittest``,
-servers inherit environment variables, and Django's in-memory mail backend creates ``mail.outbox`` in any process.
+Events are discarded there, so only the state of a test runner in this process counts. Production code imports
+``unittest``, servers inherit environment variables, and Django's in-memory mail backend creates ``mail.outbox`` in any
+process.
 """
 
 from __future__ import annotations
 
 import sys
-from types import FrameType
-from typing import Any
+import uuid
+from typing import Final
+from weakref import WeakKeyDictionary
 
-#: Modules and functions.
-_RUNNERS = {
-    ("_pytest.runner", "runtestprotocol"),  # a test and its fixtures
-    ("unittest.case", "run"),
-    ("unittest.suite", "run"),  # class and module fixtures
-    ("django.test.utils", "setup_databases"),  # data migrations
-}
-
-try:
-    from greenlet import getcurrent  # type: ignore[import-untyped]  # no stubs in the wheel
-except ImportError:  # optional
-    getcurrent = None
+#: An ID for each result object of unittest. Keys can outlast a run in a database file, so the IDs are random.
+_run_ids: Final = WeakKeyDictionary[object, uuid.UUID]()
 
 
-def _greenlets() -> list[Any]:
-    """Return the current greenlet and its ancestors. The last one is the thread's main greenlet."""
-    found, greenlet = [], getcurrent and getcurrent()
-    while greenlet is not None:
-        found.append(greenlet)
-        greenlet = greenlet.parent
-    return found
+def running_test(connection: object) -> str | None:
+    """Return the ID of the test that uses this SQLite connection, or None if no test is running."""
+    return _pytest_test() or _unittest_test() or _django_test_database(connection)
 
 
-#: A test that waits in a greenlet, as with Playwright, is not on its thread's stack, and greenlet cannot list those of
-#: other threads. The thread that runs the tests is normally the one that imports this module.
-_IMPORTER = _greenlets()[-1:]
-
-
-def running_test() -> FrameType | None:
-    """Return the runner's innermost frame, which identifies the test, or None if no test is running."""
-    suspended = [greenlet.gr_frame for greenlet in (*_greenlets(), *_IMPORTER)]  # async SQLAlchemy uses greenlets too
-    for frame in (*suspended, *sys._current_frames().values()):  # live servers have their own threads
-        while frame is not None:
-            if (frame.f_globals.get("__name__"), frame.f_code.co_name) in _RUNNERS:
-                return frame
-            frame = frame.f_back
-    # The pytest plugin knows the test even if a live server's thread has imported this module.
+def _pytest_test() -> str | None:
+    """Return the ID that our pytest plugin has given to the test."""
     return getattr(sys.modules.get("pytest_outbox"), "_running_test", None)
+
+
+def _unittest_test() -> str | None:
+    """Return an ID from the result that the runner of unittest or Django passed to `unittest.registerResult`."""
+    signals = sys.modules.get("unittest.signals")
+    if signals is None:
+        return None
+    for result in list(signals._results):
+        if getattr(result, "_testRunEntered", False):  # true from the suite's first fixture to its last
+            run_id = _run_ids.setdefault(result, uuid.uuid4())
+            return f"{run_id}:{result.testsRun}"
+    return None
+
+
+def _django_test_database(connection: object) -> str | None:
+    """Return the database's name if it is Django's test database, whose migrations run before the first test."""
+    if "django.db" not in sys.modules:
+        return None
+    from django.conf import settings
+    from django.db import connections
+
+    if not settings.configured:
+        return None
+    for django in connections.all(initialized_only=True):
+        if django.connection is connection:
+            test_name = django.creation._get_test_db_name()  # type: ignore[attr-defined]  # private
+            if django.settings_dict["NAME"] == test_name:
+                return str(test_name)
+    return None

@@ -5,18 +5,16 @@ from __future__ import annotations
 import os
 import subprocess
 import sys
-import threading
-from concurrent.futures import ThreadPoolExecutor
+from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
-import greenlet
 import pytest
 import sqlalchemy as sa
 
 from consumer import first_time, first_time_async
 from outbox import Event, InvalidEvent, NoTransaction, SettingsError, record
-from tests.support.drivers import SQLITE, Doing, opened, run_on
+from tests.support.drivers import SQLITE, Doing, run_on
 
 MEMORY = "sqlite://"
 
@@ -109,8 +107,21 @@ class Orders(unittest.IsolatedAsyncioTestCase):
 
     test_four = test_three
 """
+_OTHER_RUNNER = """
+import os, sqlite3
+from outbox.testing import capture
+from shop.services import place, with_sqlalchemy
+
+del os.environ["DJANGO_SETTINGS_MODULE"]  # Django is imported, but has no settings
+try:
+    place(sqlite3.connect(":memory:"))
+except TypeError as error:
+    print(error)
+with capture() as events:
+    print(with_sqlalchemy(), with_sqlalchemy(), len(events))
+"""
 _SERVER = """
-import asyncio, unittest, django, django.test, pytest
+import asyncio, io, unittest, django, django.test, pytest
 from django.core import mail
 from django.db import connection, transaction
 from consumer import first_time
@@ -118,7 +129,10 @@ from shop import services
 
 django.setup()
 mail.send_mail("", "", "shop@example.com", ["ali@example.com"])  # creates mail.outbox, as Django's runner does
-assert unittest.FunctionTestCase(services.with_sqlalchemy).run().wasSuccessful()  # a finished test is no evidence
+suite = unittest.TestSuite([unittest.FunctionTestCase(services.with_sqlalchemy)])
+result = unittest.TextTestRunner(io.StringIO()).run(suite)  # a finished run is no evidence
+assert result.wasSuccessful()
+django.test.utils.setup_test_environment()  # as in a shell that tries the test client on the real database
 
 for call in (
     services.with_django,
@@ -171,11 +185,18 @@ def run_in_project(directory: Path, *arguments: str) -> str:
         ("django test shop", "Ran 4 tests"),
         ("django test shop --parallel 2", "Ran 4 tests"),
         ("unittest test_units", "Ran 4 tests"),
-        ("pytest test_units.py -n 1 -p no:pytest_outbox", "4 passed"),
+        ("pytest test_units.py -n 1", "4 passed"),
     ],
 )
 def test_existing_tests_pass(tmp_path: Path, command: str, summary: str) -> None:
     assert summary in run_in_project(tmp_path, "-m", *command.split())
+
+
+@pytest.mark.long
+def test_another_runner_needs_capture(tmp_path: Path) -> None:
+    refusal, captured = run_in_project(tmp_path, "-c", _OTHER_RUNNER).splitlines()
+    assert "capture()" in refusal
+    assert captured == "True False 2"
 
 
 @pytest.mark.long
@@ -217,6 +238,17 @@ def test_autocommit_is_refused_as_in_production(kind: str) -> None:
     run_on(kind, MEMORY, scenario, autocommit=True)
 
 
+@pytest.fixture
+def connection_with_a_key() -> Iterator[sa.Connection]:
+    with sa.create_engine(MEMORY).connect() as connection:
+        assert first_time(connection, "requests", 1)
+        yield connection
+
+
+def test_keys_of_a_fixture_belong_to_its_test(connection_with_a_key: sa.Connection) -> None:
+    assert not first_time(connection_with_a_key, "requests", 1)
+
+
 def test_other_databases_are_refused(monkeypatch: pytest.MonkeyPatch) -> None:
     with sa.create_engine(MEMORY).connect() as connection:
         monkeypatch.setattr(connection.dialect, "name", "mysql")
@@ -226,27 +258,8 @@ def test_other_databases_are_refused(monkeypatch: pytest.MonkeyPatch) -> None:
             first_time(connection, "requests", 1)
 
 
-def test_live_server_thread_while_the_test_waits_in_a_greenlet() -> None:
-    """Playwright's synchronous API waits like this."""
-    is_waiting = threading.Event()
-
-    def view() -> bool:
-        is_waiting.wait()
-        with opened("session", MEMORY) as session:
-            record(session, event())
-            return first_time(session, "requests", 1)
-
-    def wait() -> bool:
-        is_waiting.set()
-        return response.result()
-
-    with ThreadPoolExecutor(1) as server:
-        response = server.submit(view)
-        assert greenlet.greenlet(wait).switch()
-
-
 _BROWSER_TESTS = """
-import gc, sqlite3, threading, unittest
+import sqlite3, threading, unittest
 from concurrent.futures import ThreadPoolExecutor
 import greenlet
 
@@ -262,8 +275,6 @@ database = sqlite3.connect(":memory:", check_same_thread=False)
 
 class Browser(unittest.TestCase):
     def test_first(self):
-        self.addCleanup(setattr, gc, "get_objects", gc.get_objects)
-        gc.get_objects = None  # the heap must not be searched
         assert [self.visit(), self.visit()] == [True, False]
 
     test_second = test_first
@@ -277,12 +288,10 @@ class Browser(unittest.TestCase):
 
 
 @pytest.mark.long
-@pytest.mark.parametrize(
-    ("runner", "imports"), [("unittest", "from outbox import record"), ("pytest -p pytest_outbox", "")]
-)
-def test_each_test_that_waits_in_a_greenlet_has_its_own_keys(tmp_path: Path, runner: str, imports: str) -> None:
-    """Under pytest, the server's thread may be the first to import the library."""
-    (tmp_path / "test_browser.py").write_text(imports + _BROWSER_TESTS)
+@pytest.mark.parametrize("runner", ["unittest", "pytest -p pytest_outbox"])
+def test_each_test_that_waits_in_a_greenlet_has_its_own_keys(tmp_path: Path, runner: str) -> None:
+    """Playwright's synchronous API waits like this. The server's thread is the first to import the library."""
+    (tmp_path / "test_browser.py").write_text(_BROWSER_TESTS)
     command = [sys.executable, "-m", *runner.split(), "test_browser.py"]
     environment = {**os.environ, "PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1"}
     done = subprocess.run(command, cwd=tmp_path, env=environment, capture_output=True, text=True)
