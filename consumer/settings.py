@@ -2,13 +2,16 @@
 
 from __future__ import annotations
 
+import os
 from typing import Annotated, Any, ClassVar, Literal
 
-from pydantic import Field
+from pydantic import Field, model_validator
 from pydantic_settings import SettingsConfigDict
 
 from outbox.errors import SettingsError
 from outbox.settings import SchemaName, Settings
+from outbox.settings.spelling import SUCCESSORS
+from outbox.settings.values import clean
 
 #: A fifth of PostgreSQL's default max_connections.
 _MAX_CONNECTIONS = 20
@@ -27,11 +30,8 @@ class ConsumerSettings(Settings):
     #: Handlers that run at once, per process and consumer (`--concurrency`). Default 1.
     concurrency: int = Field(default=1, ge=1, le=10_000)
     #: Maximum PostgreSQL connections for those handlers, and so the number of them that can be in a transaction.
-    #: Default 20, or `CONSUMER_THREADS` if that is higher.
+    #: Default 20.
     max_connections: int | None = Field(default=None, ge=1, le=10_000)
-    #: Another name for `CONSUMER_CONCURRENCY` in `consumer run` (`--threads`). If both are set, the higher applies.
-    #: Default 1.
-    threads: int = Field(default=1, ge=1, le=256)
     #: This process's name in the group; must be unique among running ones. Default: host, process id and a random part.
     process_name: str | None = Field(default=None, min_length=1, max_length=200)
     #: Seconds that running handlers have to finish after SIGTERM. See docs/operations/running.md#stopping-a-consumer.
@@ -104,7 +104,18 @@ class ConsumerSettings(Settings):
     @property
     def handler_connections(self) -> int:
         """The number of transactional handlers that a worker runs at once."""
-        return min(self.concurrency, self.max_connections or max(_MAX_CONNECTIONS, self.threads))
+        return min(self.concurrency, self.max_connections or _MAX_CONNECTIONS)
+
+    @model_validator(mode="before")
+    @classmethod
+    def _reject_removed_setting(cls, values: dict[str, Any]) -> dict[str, Any]:
+        """An unknown variable is only a warning, after which a worker would run with the default."""
+        variables = {name.upper() for name, value in os.environ.items() if clean(value)}
+        arguments = {cls.prefix + name.upper() for name in values}
+        for removed, successor in SUCCESSORS.items():
+            if removed in variables | arguments:
+                raise SettingsError(f"{removed} has been removed: use {successor} instead")
+        return values
 
     def model_post_init(self, context: Any) -> None:
         super().model_post_init(context)

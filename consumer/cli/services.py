@@ -29,7 +29,6 @@ from outbox.cli.children import ChildCommand, relay_heartbeat_memory, start_rela
 from outbox.cli.commands import (
     LogLevel,
     StrictStart,
-    WrongCommandLine,
     create_metrics,
     preflight_exit_code,
     service_lifecycle,
@@ -62,7 +61,6 @@ def run(
         int | None,
         typer.Option(help="Number of processes, supervised if more than one; default: CONSUMER_PROCESSES, else 1."),
     ] = None,
-    threads: Annotated[int | None, typer.Option(help="Another name for --concurrency.")] = None,
     concurrency: Annotated[
         int | None,
         typer.Option(help="Handlers at once, per process and consumer; default: CONSUMER_CONCURRENCY, else 1."),
@@ -93,10 +91,6 @@ def run(
     Example: consumer run myapp.handlers:wallet --processes 4
     """
     configure_logging(log_level, log_format)
-    if threads is not None and concurrency is not None and threads != concurrency:
-        raise WrongCommandLine(
-            f"--threads {threads} conflicts with --concurrency {concurrency}: they set the same limit, so give one"
-        )
     for target in targets if relay or reload or reload_dir else ():  # only a child imports them
         split_target(target)
     if relay:
@@ -110,9 +104,7 @@ def run(
         run_with_reload([*_forwarded_options(context), *targets], reload_dir or [Path.cwd()], _drain_seconds())
         return
     other_loops = {"relay": Heartbeat(memory)} if (memory := relay_heartbeat_memory()) else {}
-    load = partial(
-        _load, targets, schema, strict, log_format, processes=processes, threads=threads, concurrency=concurrency
-    )
+    load = partial(_load, targets, schema, strict, log_format, processes=processes, concurrency=concurrency)
     if (_processes_from_environment() if processes is None else processes) > 1:
         names = _run_supervised(load, log_format, other_loops)
     else:
@@ -141,8 +133,6 @@ def _load(
         check_distinct(consumers)
         check_monkey_patching()
         settings = _load_settings(consumers, schema, strict, **options)
-        concurrency = options["concurrency"] or options["threads"] or max(settings.concurrency, settings.threads)
-        settings = settings.model_copy(update={"concurrency": concurrency})
     install_console_handler(log_format, processes=settings.processes, threads=settings.concurrency * len(consumers))
     reset_signals_after_fork()
     return consumers, settings

@@ -59,7 +59,7 @@ def test_consumer_command_runs_handlers_in_threads(
         db.engine.dispose()
     outbox_run()  # publishes
     environment = os.environ | {"DATABASE_URL": database_url, "REDIS_URL": redis_url, "OUTBOX_KEY_PREFIX": prefix}
-    command = [sys.executable, "-m", "consumer", "run", "examples.flask.wsgi:loyalty", "--threads", "3"]
+    command = [sys.executable, "-m", "consumer", "run", "examples.flask.wsgi:loyalty", "--concurrency", "3"]
     with forkserver.Child(command, cwd=ROOT, env=environment) as process:
         try:
             eventually(lambda: len(awards(outbox_engine)) >= 20, 60)

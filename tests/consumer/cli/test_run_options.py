@@ -6,6 +6,7 @@ import pytest
 
 from consumer import Consumer
 from consumer.cli import app, services
+from consumer.settings import ConsumerSettings
 from outbox.errors import SettingsError
 from tests.support import cached_cli
 
@@ -24,7 +25,7 @@ def run(*options: str) -> None:
     assert result.exit_code == 0, result.output
 
 
-@pytest.mark.parametrize("name", ["concurrency", "threads", "processes"])
+@pytest.mark.parametrize("name", ["concurrency", "processes"])
 def test_an_invalid_number_names_the_flag_and_the_setting(name: str) -> None:
     with pytest.raises(SettingsError, match=rf"--{name}\b.*CONSUMER_{name.upper()}"):
         run(f"--{name}", "0")
@@ -37,7 +38,20 @@ def test_an_invalid_variable_is_not_attributed_to_a_flag(monkeypatch: pytest.Mon
     assert "--" not in str(caught.value)
 
 
-def test_threads_and_concurrency_must_agree() -> None:
-    run("--threads", "2", "--concurrency", "2")
-    with pytest.raises(SettingsError, match=r"--threads 2.*--concurrency 3"):
-        run("--threads", "2", "--concurrency", "3")
+@pytest.mark.parametrize("variable", ["CONSUMER_THREADS", "consumer_threads"])
+def test_a_removed_variable_stops_the_command_and_names_its_successor(monkeypatch, caplog, variable):
+    monkeypatch.setenv(variable, "8")
+    with pytest.raises(SettingsError, match=r"CONSUMER_THREADS.*CONSUMER_CONCURRENCY"):
+        run("--concurrency", "8")
+    assert "did you mean CONSUMER_CONCURRENCY?" in caplog.text  # all that `consumer migrate` says
+
+
+@pytest.mark.parametrize("value", ["", " ", '""'])
+def test_a_removed_variable_that_is_empty_counts_as_unset(monkeypatch, value):
+    monkeypatch.setenv("CONSUMER_THREADS", value)
+    run()
+
+
+def test_a_removed_argument_names_its_successor():
+    with pytest.raises(SettingsError, match="CONSUMER_CONCURRENCY"):
+        ConsumerSettings(threads=8)

@@ -179,6 +179,7 @@ def test_migrate_leaves_no_timeout_in_an_enclosing_transaction(project):
     ("setting", "message"),
     [
         ("OUTBOX['CONCURRENCY'] = 4", "Did you mean 'CONSUMER_CONCURRENCY'?"),
+        ("OUTBOX['CONSUMER_THREADS'] = 4", "Did you mean 'CONSUMER_CONCURRENCY'?"),
         ("OUTBOX['DATABASE'] = 'other'", "'other', which is not in DATABASES"),
         ("SILENCED_SYSTEM_CHECKS = []", "psycopg2 is installed, but Django uses psycopg 3"),
         ("TASKS['default']['OPTIONS']['RETRY'] = {'attempts': 0}", "attempts must be 1 to 10,000"),

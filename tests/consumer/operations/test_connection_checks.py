@@ -55,7 +55,6 @@ def facts(database_url: str) -> DatabaseFacts:
         ([wallet], {"concurrency": 20, "processes": 4}, set()),
         ([wallet], {"concurrency": 20, "processes": 5}, {"connection-limit"}),
         ([wallet, orders], {"concurrency": 20, "processes": 3}, {"connection-limit"}),
-        ([wallet], {"concurrency": 150, "threads": 150}, {"connection-limit"}),
         ([wallet], {"concurrency": 150, "max_connections": 150}, {"connection-limit"}),
         ([wallet], {"concurrency": 100}, {"concurrency-limit"}),
         ([wallet], {"concurrency": 100, "max_connections": 20}, set()),

@@ -66,7 +66,7 @@ def assert_new_events_are_processed(site: ConsumerHarness, while_: Callable[[], 
     ("site", "options"),
     [
         ("stream", ("--processes", "2")),
-        pytest.param("stream", ("--processes", "2", "--threads", "2"), marks=pytest.mark.extended),
+        pytest.param("stream", ("--processes", "2", "--concurrency", "2"), marks=pytest.mark.extended),
         pytest.param("queue", ("--processes", "2"), marks=pytest.mark.extended),
     ],
     ids=["processes", "and threads", "jobs"],
@@ -93,7 +93,7 @@ def test_poison_message_is_started_five_times(site: ConsumerHarness, options: tu
     failures = [line for line in site.output().splitlines() if "action=handler_failed" in line]
     assert all(" of 5" in line for line in failures), "every crash is counted"
     # A crash counts against every concurrent call, also one that has not yet written its start.
-    assert {starts(site)[event] for event in bad} <= ({3, 4, 5, 6} if "--threads" in options else {5})
+    assert {starts(site)[event] for event in bad} <= ({3, 4, 5, 6} if "--concurrency" in options else {5})
     applied = effects(site)
     assert set(applied.values()) == {1}
     assert set(good) <= set(applied)
@@ -233,7 +233,7 @@ def test_children_exit_when_the_supervisor_is_killed(site: ConsumerHarness) -> N
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("options", [("--processes", "3"), ("--threads", "3")], ids=lambda options: options[0][2:])
+@pytest.mark.parametrize("options", [("--processes", "3"), ("--concurrency", "3")], ids=lambda options: options[0][2:])
 def test_fatal_error_stops_all_processes(site: ConsumerHarness, options: tuple[str, ...]) -> None:
     send(site, "credited")
     site.redis.hset("{accounts:0}:relay", "lanes", "4")

@@ -238,7 +238,7 @@ def sockets_of(pid: int) -> set[str]:
 
 @pytest.mark.long
 def test_supervised_processes_share_nothing(site: ConsumerHarness) -> None:
-    parent = start_consumer(site, "--processes", "3", "--threads", "2", CONSUMER_BLOCK_SECONDS="5")
+    parent = start_consumer(site, "--processes", "3", "--concurrency", "2", CONSUMER_BLOCK_SECONDS="5")
     wait_for_processes(site, 3)
     with site.connect() as connection:
         query = """

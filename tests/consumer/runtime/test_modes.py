@@ -65,7 +65,7 @@ def started(event):
     with open(os.environ["STARTS"], "a") as starts:
         starts.write(f"{event.id} {os.getpid()}\\n")
 """
-CONCURRENCY = {"serial": (), "threads": ("--threads", "2"), "processes": ("--processes", "2")}
+CONCURRENCY = {"serial": (), "threads": ("--concurrency", "2"), "processes": ("--processes", "2")}
 #: Covers every pair of handler kind, concurrency and registration, and each Redis topology.
 MODES = [
     ("sync", "serial", "single", "sentinel"),

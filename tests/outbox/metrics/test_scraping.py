@@ -295,7 +295,7 @@ def test_query_count_is_independent_of_topic_count(harness: RelayHarness, monkey
 def test_commands_serve_their_metrics(harness: RelayHarness, side: str) -> None:
     harness.make_tables()
     port = random_free_port()
-    command = ("outbox", "relay") if side == "relay" else (*harness.consumer, "--threads", "2")
+    command = ("outbox", "relay") if side == "relay" else (*harness.consumer, "--concurrency", "2")
     harness.start(*command, **{f"{'OUTBOX' if side == 'relay' else 'CONSUMER'}_HTTP_PORT": str(port)})
     if side == "consumer":
         drain(harness.relay())

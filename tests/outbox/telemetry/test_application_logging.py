@@ -31,7 +31,7 @@ app.on("credited")(lambda event, session: None)
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("options", [[], ["--threads", "2"], ["--processes", "2"]], ids=" ".join)
+@pytest.mark.parametrize("options", [[], ["--concurrency", "2"], ["--processes", "2"]], ids=" ".join)
 def test_run_keeps_the_application_handlers(
     options: list[str], database_url: str, redis_url: str, prefix: str, tmp_path: Path
 ) -> None:

@@ -86,7 +86,7 @@ def read_spans(path: Path) -> list[dict[str, Any]]:
 @pytest.mark.long
 @pytest.mark.parametrize(
     "options",
-    [pytest.param([], marks=pytest.mark.extended), ["--processes", "2", "--threads", "2"]],
+    [pytest.param([], marks=pytest.mark.extended), ["--processes", "2", "--concurrency", "2"]],
     ids=["single", "concurrent"],
 )
 def test_one_trace_covers_producer_relay_and_handlers(
