@@ -151,9 +151,3 @@ mutants: $(READY)  ## run mutation tests: make mutants ARGS="--only relay --samp
 
 release-check: $(READY)  ## fail unless every published proof has passed on the current source
 	@$(BIN)/python -m tests.proof.release
-
-# Aliases, which `make help` omits.
-.PHONY: behaviour fire pictures
-behaviour: bench-failures
-fire: soak-jobs
-pictures: screenshots

@@ -7,7 +7,7 @@ Applications declare `handlers`. `runtime` starts each `worker`, which reads del
 `copies` keeps tables equal to recorded ones.
 `idempotency` deduplicates requests and webhooks. `settings` and `tables` define the configuration and the schema.
 `schedules` computes the ticks of periodic jobs. `extension` serves the `outbox` commands.
-`dead_letters`, `jobs` and `reconcile` re-export public operations.
+`jobs` lets an application cancel a job.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Public functions for cancelling a job."""
+"""Cancel a job from an application."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from typing import Any
 
 from consumer.handlers import Consumer, tasks
 from consumer.ledger import Operations
-from consumer.operations.jobs import Cancelled, cancel, open_queues
+from consumer.operations.jobs import open_queues
 from consumer.operations.jobs.cancellation import Cancellation
 from consumer.processing.django_support.requests import is_configured
 from consumer.processing.joined.startup import default_settings, open_database
@@ -18,7 +18,7 @@ from outbox.postgres import connections
 from outbox.settings.credentials import read_secret
 from outbox.transport import queue_of
 
-__all__ = ["Cancelled", "cancel", "cancel_job"]
+__all__ = ["cancel_job"]
 
 
 def cancel_job(consumer: Consumer, job_id: uuid.UUID) -> bool:

@@ -2,11 +2,15 @@
 
 from __future__ import annotations
 
+from typing import TYPE_CHECKING
+
 from outbox.loggers import Logger
 from outbox.postgres import drivers
 from outbox.postgres import schema as schemas
 from outbox.postgres.caller_migration import upgrade_in_transaction
-from outbox.postgres.drivers import Caller
+
+if TYPE_CHECKING:
+    from outbox.postgres.drivers import Caller
 
 _log = Logger("outbox.schema")
 

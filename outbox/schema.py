@@ -1,6 +1,5 @@
-"""Public functions for engines and migrations."""
+"""The filter that hides the library's objects from Alembic's autogenerate."""
 
-from outbox.postgres.connections import engine
-from outbox.postgres.schema import Branch, include_object, migration_lock, upgrade
+from outbox.postgres.schema import include_object
 
-__all__ = ["Branch", "engine", "include_object", "migration_lock", "upgrade"]
+__all__ = ["include_object"]

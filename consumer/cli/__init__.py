@@ -17,11 +17,10 @@ from typing import TYPE_CHECKING
 import outbox.cli  # noqa: F401  # first, because it reports an unsupported system
 from consumer.cli.entry import main
 
-__all__ = ["app", "load", "main"]
+__all__ = ["app", "main"]
 
 if TYPE_CHECKING:
     from consumer.cli.application import app
-    from consumer.cli.loading import load
 else:
 
     def __getattr__(name: str) -> object:
@@ -30,8 +29,4 @@ else:
             from consumer.cli.application import app
 
             return app
-        if name == "load":
-            from consumer.cli.loading import load
-
-            return load
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}")

@@ -38,7 +38,6 @@ class Outcome(enum.StrEnum):
     RETRY = "retry"  # stored in message_failures for a retry
     PARKED = "parked"  # stored in message_failures until it has a handler and its predecessors are finished
     LOCKED = "held"  # left pending, usually because another transaction locks its rows
-    HELD = LOCKED  # its earlier name
 
     __hash__ = str.__hash__  # Enum's is written in Python, and outcomes are counted per delivery
 

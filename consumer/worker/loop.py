@@ -57,10 +57,9 @@ class Worker:
         crash_records: Crash records of previous workers, which are recovered first.
         suspects: Whether to lease events that may have crashed a process.
         suspect_lock: Shared by the workers of a process, so that they run one such event at a time.
-        note, wills: Other names for `state` and `crash_records`.
 
     Attributes:
-        heartbeats: The worker's heartbeat, for `outbox.telemetry.health`. Also named `pulses`.
+        heartbeats: The worker's heartbeat, for `outbox.telemetry.health`.
         started: Set once the worker has validated its settings and tables, or found a server unavailable.
 
     Raises:
@@ -75,16 +74,12 @@ class Worker:
         transport: Transport | None = None,
         engine: sqlalchemy.Engine | None = None,
         observer: Observer | None = None,
-        note: WorkerState | None = None,
-        wills: Sequence[CrashRecord] = (),
         suspects: bool = True,
         suspect_lock: threading.Lock | None = None,
         on_overdue: Callable[[], None] | None = None,
         state: WorkerState | None = None,
         crash_records: Sequence[CrashRecord] = (),
     ) -> None:
-        state = state or note
-        crash_records = crash_records or wills
         self._process_id = os.getpid()
         self._consumer = consumer
         self._settings = settings
@@ -94,7 +89,7 @@ class Worker:
         self._own_engine = engine is None
         self._engine = engine or create_engine(consumer.name, settings)
         self._state = state or WorkerState.private()
-        self.heartbeats = self.pulses = {"worker-0": self._state.heartbeat}
+        self.heartbeats = {"worker-0": self._state.heartbeat}
         self._name = settings.process_name or f"{socket.gethostname()}-{os.getpid()}-{secrets.token_hex(3)}"
         self.started = threading.Event()
         self._stopping = Stop()

@@ -9,7 +9,7 @@ from sqlalchemy.orm import Session
 
 from examples.effects.models import Base
 from outbox import Event, Job, record
-from outbox.schema import engine
+from outbox.postgres.connections import engine
 
 
 def main() -> None:

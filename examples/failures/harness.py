@@ -21,8 +21,8 @@ from psycopg import sql
 from psycopg.conninfo import conninfo_to_dict, make_conninfo
 
 from examples.failures.system import EFFECT, WAIT_SECONDS, PaymentSystem, ScenarioError
-from outbox import schema as schemas
 from outbox.embedded import PostgresServer, ValkeyServer, redis_servers
+from outbox.postgres import schema as schemas
 
 _PROCESSES = multiprocessing.get_context("forkserver")  # starts fast, and inherits no connection and no thread
 _PROCESSES.set_forkserver_preload([__name__])

@@ -21,7 +21,7 @@ from consumer.settings import ConsumerSettings
 from consumer.worker import Worker
 from examples.wallet.naive import KILLED
 from examples.wallet.wallets.handlers import wallet
-from outbox.commands import stop_on_signals
+from outbox.cli.commands import stop_on_signals
 from outbox.errors import TransportError
 from outbox.relay import Relay
 from outbox.settings import RelaySettings

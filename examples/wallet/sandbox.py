@@ -26,7 +26,7 @@ from sqlalchemy import Engine, MetaData, NullPool, create_engine, make_url
 
 from examples.wallet.payments import models as payment_models
 from examples.wallet.wallets import models as wallet_models
-from outbox.schema import Branch, upgrade
+from outbox.postgres.schema import Branch, upgrade
 from outbox.settings import database_address, redis_address
 
 ROOT = Path(__file__).resolve().parents[2]

@@ -58,20 +58,6 @@ if TYPE_CHECKING:
     AsyncCaller: TypeAlias = (
         AsyncSession | async_scoped_session[Any] | AsyncConnection | psycopg.AsyncConnection[Any] | AsyncpgConnection
     )
-    SESSIONS = (Session, scoped_session)
-else:
-
-    def __getattr__(name: str) -> object:
-        """Build the released names that need SQLAlchemy."""
-        if name not in ("Caller", "SESSIONS"):
-            raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
-        from sqlalchemy import Connection
-        from sqlalchemy.orm import Session, scoped_session
-
-        if name == "SESSIONS":
-            return Session, scoped_session
-        drivers = psycopg.Connection[Any] | Psycopg2Connection | DjangoConnection
-        return Session | scoped_session[Any] | Connection | drivers
 
 
 class Interceptor(Protocol):

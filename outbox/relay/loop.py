@@ -58,7 +58,7 @@ class Relay:
         observer: Receives the measurements of `outbox.telemetry`.
 
     Attributes:
-        heartbeats: The heartbeat by loop name, for `outbox.telemetry.health`. `pulses` is an alias.
+        heartbeats: The heartbeat by loop name, for `outbox.telemetry.health`.
     """
 
     def __init__(
@@ -67,7 +67,6 @@ class Relay:
         context = RelayContext(settings, transport, observer)
         warn_if_undeclared(context.transport, _log)
         self.heartbeats = {"relay": context.heartbeat}
-        self.pulses = self.heartbeats
         streams = Streams(context)
         failures = StreamFailures(context)
         epochs = EpochTracker(context, streams)

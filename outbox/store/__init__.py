@@ -1,6 +1,5 @@
 """Producer-side SQL, by subject. Each module states its invariants.
 
-* `inserts`: the released names of `outbox.inserts`.
 * `windows`: reading new and sealed events, and sealing a small window in the statement that reads it.
 * `wakeups`: asking producers for a notification.
 * `batches`: sealing and looking up batches.
@@ -29,7 +28,6 @@ from outbox.store.delayed import DelayedCopy, DelayedQueries
 from outbox.store.epochs import EpochQueries
 from outbox.store.events import EventQueries, OutboxRow, Recorded, SealedBatch, SelectionSummary
 from outbox.store.groups import Group, GroupProgress, GroupQueries, groups_by_stream
-from outbox.store.inserts import insert, insert_expression
 from outbox.store.leases import LeaseQueries
 from outbox.store.names import NameQueries
 from outbox.store.partitions import PartitionQueries
@@ -74,8 +72,6 @@ __all__ = [
     "Window",
     "database_facts",
     "groups_by_stream",
-    "insert",
-    "insert_expression",
     "is_readable",
     "is_session_pooled",
     "may_partition",

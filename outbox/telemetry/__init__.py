@@ -32,8 +32,6 @@ from outbox.telemetry.measurements import (
     guarded,
 )
 
-WaitedInVain = ReplicaWaitTimedOut  # released name
-
 __all__ = [
     "LIMITS_SECONDS",
     "Applied",
@@ -55,6 +53,5 @@ __all__ = [
     "StreamFailed",
     "StreamPaused",
     "Trimmed",
-    "WaitedInVain",
     "guarded",
 ]

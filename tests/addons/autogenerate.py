@@ -15,6 +15,7 @@ from alembic_utils.pg_view import PGView
 from alembic_utils.replaceable_entity import register_entities
 
 from outbox import schema
+from outbox.postgres import connections
 
 
 def main(outbox_schema: str) -> None:
@@ -22,7 +23,7 @@ def main(outbox_schema: str) -> None:
     grant = PGGrantTable(outbox_schema, "outbox_events", "pg_monitor", "SELECT", columns=["topic"])
     register_entities([view, grant])
     options = {"include_object": schema.include_object, "include_schemas": True}
-    with schema.engine(os.environ["DATABASE_URL"], "test").connect() as connection:
+    with connections.engine(os.environ["DATABASE_URL"], "test").connect() as connection:
         context = MigrationContext.configure(connection, opts=options)
         operations = produce_migrations(context, sqlalchemy.MetaData()).upgrade_ops.ops
     entities = [(type(each).__name__, each.target.signature) for each in operations if hasattr(each, "target")]

@@ -8,7 +8,7 @@ import sys
 import psycopg
 import pytest
 
-from outbox import schema
+from outbox.postgres import schema
 from tests.support.paths import ROOT
 
 #: The recorded tables have each kind of trigger. The objects of the last group are the application's.

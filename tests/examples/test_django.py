@@ -40,7 +40,7 @@ def test_each_order_is_added_to_the_total_once(
 ) -> None:
     from django.test import Client
 
-    from consumer.cli import load
+    from consumer.cli.loading import load
     from examples.django.orders.models import Order, Total
 
     client, totals = Client(), load("examples.django.orders.handlers:totals")
@@ -66,6 +66,6 @@ def test_examples_own_test_passes(django_database_url: str) -> None:
 @pytest.mark.long
 def test_consumer_run_sets_django_up(django_database_url: str) -> None:
     """Handler modules can import models without calling `django.setup`."""
-    code = "from consumer.cli import load; print(load('examples.django.orders.handlers:totals').name)"
+    code = "from consumer.cli.loading import load; print(load('examples.django.orders.handlers:totals').name)"
     result = subprocess.run([sys.executable, "-c", code], cwd=ROOT, capture_output=True, text=True)
     assert result.stdout == "totals\n", result.stderr

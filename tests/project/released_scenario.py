@@ -1,6 +1,6 @@
 """A short run that exposes the Redis key names and the JSON fields of every command.
 
-It uses only the released API, so the same file can record `tests/project/released/names.json` from a release.
+Its results are compared with those in `tests/project/released/names.json`.
 """
 
 from __future__ import annotations

@@ -3,14 +3,11 @@
 import subprocess
 import sys
 from pathlib import Path
-from typing import get_args
 
 import psycopg
 import pytest
-from sqlalchemy.orm import Session
 
 from outbox import relay, settings
-from outbox.postgres import drivers
 from tests.support.paths import ROOT
 
 
@@ -126,11 +123,8 @@ def test_lazy_names_resolve() -> None:
     assert all(getattr(settings, name) for name in settings.__all__)
     assert set(settings.__all__) <= set(dir(settings))
     assert [getattr(relay, name).__name__ for name in relay.__all__] == relay.__all__
-    assert Session in drivers.SESSIONS
-    assert Session in get_args(drivers.Caller)
     assert not hasattr(settings, "missing")
     assert not hasattr(relay, "missing")
-    assert not hasattr(drivers, "missing")
 
 
 #: Imports modules and prints each socket, process or environment access that their code causes. The stack walk stops at

@@ -1,9 +1,11 @@
-"""Programs, dashboards and alerts written for a release keep working.
+"""Programs, scripts and alerts that follow the current manual keep working.
 
-`released/api.txt` lists each public callable with its parameters and each command with its options. Add to it with each
-new public name, because the API reference is generated from it.
-`released/names.json` lists the other released names. Add to it at each release. Never remove an entry from either file.
-Its Redis keys and JSON fields come from running `tests.project.released_scenario` with the release's packages.
+`released/api.txt` lists each public name with its parameters and each command with its options. The API reference's
+list of modules is generated from it. `released/names.json` lists the manual's other names. An entry leaves either file
+only with a row in the changelog's table of removed names.
+
+The Redis keys and JSON fields come from running `tests.project.released_scenario`. The keys are stored data, so none
+is ever removed. `tests/faults/test_upgrade.py` migrates the data of every release.
 """
 
 import ast
@@ -12,6 +14,7 @@ import json
 import pkgutil
 import re
 from pathlib import Path
+from typing import get_args
 
 import pydantic
 import pytest
@@ -19,10 +22,10 @@ import pytest
 import consumer.tables
 import outbox.errors
 import outbox.tables
-from consumer.dashboard.app import create_app
 from consumer.settings import ConsumerSettings
 from outbox.metrics import METRICS
 from outbox.settings import DashboardSettings
+from outbox.telemetry import Measurement
 from tests.project.released_scenario import Scenario
 from tests.support import cached_cli
 from tests.support.paths import ROOT
@@ -33,6 +36,38 @@ API = {
     name.strip(): parameters.split()
     for name, parameters in (line.split("|") for line in (RELEASED / "api.txt").read_text().splitlines())
 }
+#: Names that the manual teaches without their full path, with its words.
+TAUGHT_IN_PROSE = {
+    "outbox.doctor:dangerous": "`examine` and `dangerous` from `outbox.doctor`",
+    "outbox.doctor:examine": "`examine` and `dangerous` from `outbox.doctor`",
+    "outbox.jobs:state": "`jobs.state`",
+}
+#: The types of the arguments and results of taught names.
+TYPES = {
+    "consumer.testing:Failed",
+    "consumer.testing:Result",
+    "consumer.testing:Unfinished",
+    "outbox.doctor:Finding",
+    "outbox.doctor:Limits",
+    "outbox.jobs:JobState",
+    "outbox.relay:Counts",
+    "outbox.settings:DashboardSettings",
+    "outbox.settings:Settings",
+    "outbox.telemetry:Durations",
+    "outbox.telemetry:Measurement",
+    "outbox.telemetry:Observer",
+    "outbox.testing:CapturedEvents",
+    "outbox.transport:ListTransport",
+    "outbox.transport:Router",
+    "outbox.transport:Transport",
+}
+
+
+@pytest.fixture(scope="module")
+def manual():
+    """The manual, without the list of modules that is generated from `api.txt`."""
+    text = "".join(page.read_text() for page in (ROOT / "README.md", *(ROOT / "docs").rglob("*.md")))
+    return re.sub(r"<!-- generated: public-modules -->.*?<!-- end -->", "", text, flags=re.DOTALL)
 
 
 @pytest.fixture(scope="module")
@@ -43,9 +78,8 @@ def sources():
 @pytest.mark.parametrize("name", [name for name in API if ":" in name])
 def test_callable_accepts_its_released_parameters(name):
     target, released = pkgutil.resolve_name(name), API[name]
-    assert callable(target)
-    if inspect.isclass(target) and not released:
-        return  # enums, protocols and plain exceptions have no signature of their own
+    if not inspect.isroutine(target) and not released:
+        return  # a type that applications do not construct, or that has no signature of its own
     if inspect.isclass(target) and issubclass(target, pydantic.BaseModel):
         assert set(released) <= target.model_fields.keys()
         return
@@ -65,7 +99,19 @@ def test_command_accepts_its_released_options(name):
     assert set(API[name]) <= {"--help", *(option for each in command.params for option in each.opts)}
 
 
-def test_exported_and_documented_names_are_listed():
+def shown_paths(manual):
+    """Return the names that the manual imports, or shows with their module, as in `outbox.jobs.enqueue`."""
+    names = set()
+    for module, imported in re.findall(r"from ((?:outbox|consumer)\b[\w.]*) import ([\w, ]+)", manual):
+        names |= {f"{module}:{name.split()[0]}" for name in imported.split(",")}
+    for module, name in re.findall(r"(?:`|::: )((?:outbox|consumer)(?:\.\w+)*)\.(\w+)", manual):
+        target = getattr(pkgutil.resolve_name(module), name, None)
+        if callable(target):  # not a module, a logger or a column
+            names.add(f"{module}:{name}")
+    return names
+
+
+def test_exported_and_documented_names_are_listed(manual):
     """The API reference declares every name internal that `api.txt` omits."""
     modules = ("outbox", "outbox.testing", "consumer", "consumer.background", "consumer.flask", "consumer.testing")
     names = {f"{module}:{name}" for module in modules for name in pkgutil.resolve_name(module).__all__}
@@ -73,24 +119,24 @@ def test_exported_and_documented_names_are_listed():
     names |= {f"outbox.errors:{name}" for name in errors if not name.startswith("_")}
     methods = inspect.getmembers(consumer.Consumer, inspect.isfunction)
     names |= {f"consumer:Consumer.{name}" for name, _ in methods if not name.startswith("_")}
-    manual = "".join(page.read_text() for page in (ROOT / "README.md", *(ROOT / "docs").rglob("*.md")))
-    for module, imported in re.findall(r"^ *from ((?:outbox|consumer)\b[\w.]*) import ([\w, ]+)", manual, re.MULTILINE):
-        names |= {f"{module}:{name.split()[0]}" for name in imported.split(",")}
-    names |= {":".join(found) for found in re.findall(r"^::: ([\w.]+)\.(\w+)$", manual, re.MULTILINE)}
+    names |= shown_paths(manual)
     submodules = {name.partition(":")[0] for name in API}
     assert {name for name in names - API.keys() if name.replace(":", ".") not in submodules} == set()
 
 
-@pytest.mark.parametrize(
-    ("module", "released", "current"),
-    [
-        ("consumer.dead_letters", "Chosen", "SelectedDeadLetters"),
-        ("consumer.dead_letters", "Kept", "SkipReason"),
-        ("outbox.telemetry", "WaitedInVain", "ReplicaWaitTimedOut"),
-    ],
-)
-def test_renamed_class_keeps_its_released_name(module, released, current):
-    assert pkgutil.resolve_name(f"{module}:{released}") is pkgutil.resolve_name(f"{module}:{current}")
+def test_listed_names_are_taught_or_are_types_of_taught_ones(manual):
+    listed = {re.match(r"[\w.]+:\w+", name)[0] for name in API if ":" in name}
+    errors = (ROOT / "docs/reference/errors.md").read_text()
+    taught = shown_paths(manual) | {f"outbox.errors:{word}" for word in re.findall(r"\w+", errors)}
+    assert all(words in manual for words in TAUGHT_IN_PROSE.values())
+    measurements = {f"outbox.telemetry:{kind.__name__}" for kind in get_args(Measurement)}
+    assert listed - taught - measurements == TAUGHT_IN_PROSE.keys() | TYPES
+
+
+@pytest.mark.parametrize("kind", ["loggers", "log_actions", "metrics", "tables", "variables"])
+def test_other_listed_names_are_in_the_manual(manual, kind):
+    quoted = set(re.findall(r"""(?<=[`"])[\w.]+(?=[`"])""", manual))
+    assert {entry.split()[0] for entry in NAMES[kind]} - quoted == set()
 
 
 def test_released_loggers_exist(sources):
@@ -142,13 +188,6 @@ def test_released_tables_exist():
 def test_released_environment_variables_exist():
     variables = {kind.variable(field) for kind in (DashboardSettings, ConsumerSettings) for field in kind.model_fields}
     assert set(NAMES["variables"]) <= variables
-
-
-def test_released_dashboard_routes_exist():
-    app = create_app(DashboardSettings(database_url="postgresql://unused/db", redis_url="redis://unused"), "t" * 32)
-    rules = app.url_map.iter_rules()
-    routes = {f"{method} {re.sub('<.*?>', '*', rule.rule)}" for rule in rules for method in rule.methods}
-    assert set(NAMES["routes"]) <= routes
 
 
 @pytest.mark.long

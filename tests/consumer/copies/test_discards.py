@@ -8,8 +8,8 @@ import pytest
 from consumer import Retry
 from consumer.cli import app
 from consumer.copies.state import Copies
-from consumer.dead_letters import choose, discard
 from consumer.ledger import Ledger, Operations, Selection
+from consumer.operations.dead_letters import choose, discard
 from outbox.transport.copies import Differences
 from tests.support import cached_cli
 from tests.support.copies import copying

@@ -6,7 +6,7 @@ from itertools import permutations
 import pytest
 
 from consumer import Consumer, Retry
-from consumer.reconcile import reconcile
+from consumer.operations.reconcile import reconcile
 from consumer.testing import Rehearsal
 from outbox import Event
 from outbox.errors import SettingsError

@@ -12,7 +12,7 @@ from typing import Any
 import pytest
 
 from consumer import Consumer, Order
-from consumer.cli import load
+from consumer.cli.loading import load
 from consumer.handlers import Registered
 from outbox.errors import SettingsError
 from tests.support import forkserver

@@ -8,9 +8,9 @@ import sqlalchemy
 
 from consumer import RetryLater
 from consumer.cli import app as consumer_app
-from consumer.jobs import cancel
 from consumer.ledger import Ledger, Operations
 from consumer.ledger.operator.inspection import summarize_failures
+from consumer.operations.jobs import cancel
 from outbox.diagnostics.judge.failures import are_retries_failing
 from outbox.diagnostics.models import DEFAULT_THRESHOLDS
 from outbox.transport.reports import ConsumerStatus

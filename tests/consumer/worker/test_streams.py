@@ -394,10 +394,10 @@ def test_new_topic_and_first_success_are_logged_once(site: StreamHarness, caplog
 @pytest.mark.long
 def test_replacement_registers_its_topic_if_redis_was_down_at_the_first_start(site: StreamHarness) -> None:
     state, unreachable = WorkerState.private(), {"redis_url": f"redis://127.0.0.1:{refusing_port()}"}
-    first = Worker(wallet(), ConsumerSettings(**site.addresses | unreachable), note=state)
+    first = Worker(wallet(), ConsumerSettings(**site.addresses | unreachable), state=state)
     with closing(first), pytest.raises(TransportError):
         first.run_once()
     state.clear()
-    with closing(Worker(wallet(), ConsumerSettings(**site.addresses, block_seconds=0.01), note=state)) as replacement:
+    with closing(Worker(wallet(), ConsumerSettings(**site.addresses, block_seconds=0.01), state=state)) as replacement:
         replacement.run_once()
     assert site.count("SELECT count(*) FROM consumer_retention") == 1

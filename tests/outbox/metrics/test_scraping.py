@@ -136,7 +136,7 @@ def test_restarts_and_events_create_no_new_series(harness: RelayHarness) -> None
             record(harness.db, Job(queue="mail", type="send", payload={}))
         drain(relay)
         for consumer, expected in ((wallet, 51 * number - 1), (mailer, 51 * number)):
-            worker = Worker(consumer, settings(harness), observer=workers, note=state, engine=engine)
+            worker = Worker(consumer, settings(harness), observer=workers, state=state, engine=engine)
             while applied < expected:
                 worker.run_once()
             worker.close()

@@ -244,11 +244,11 @@ def with_crash_record(world: World) -> None:
     crashing = Consumer("ledger", topics=[TOPIC])
     crashing.on("limited", order=Order.LATEST)(limit)
     crashing.on("paid")(lambda event, session: os._exit(0))
-    world.worker(crashing, note=world.worker_state).run()
+    world.worker(crashing, state=world.worker_state).run()
 
 
 def recover_crash(world: World) -> None:
-    world.worker(wills=crash_records([world.worker_state])).run()
+    world.worker(crash_records=crash_records([world.worker_state])).run()
 
 
 def with_recorded_jobs(world: World) -> None:

@@ -237,8 +237,8 @@ class World:
         self,
         consumer: Consumer = ledger,
         *,
-        note: WorkerState | None = None,
-        wills: Sequence[CrashRecord] = (),
+        state: WorkerState | None = None,
+        crash_records: Sequence[CrashRecord] = (),
         **options: Any,
     ) -> Worker:
         """Return a worker that stops when idle."""
@@ -252,7 +252,9 @@ class World:
             "backoff_max_seconds": 0.01,
         }
         settings |= {"claim_seconds": 1.0 if self.has_orphans else _NEVER, "ledger_partitions_ahead": 1}
-        return _WorkerUntilIdle(consumer, ConsumerSettings(**(settings | self.urls | options)), note=note, wills=wills)
+        return _WorkerUntilIdle(
+            consumer, ConsumerSettings(**(settings | self.urls | options)), state=state, crash_records=crash_records
+        )
 
     def consume(self, *consumers: Consumer, **options: Any) -> None:
         """Run each consumer until it is idle."""

@@ -11,8 +11,8 @@ from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
 from sqlalchemy.orm import Session
 
 from consumer import Consumer, Reject, Retry
-from consumer.dead_letters import choose, requeue
 from consumer.ledger import Operations, Selection
+from consumer.operations.dead_letters import choose, requeue
 from consumer.settings import ConsumerSettings
 from consumer.testing import Rehearsal, eager
 from consumer.testing.events import stream_fields

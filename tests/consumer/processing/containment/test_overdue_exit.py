@@ -24,7 +24,7 @@ import logging, os, sys
 from consumer import Consumer
 from consumer.processing import processor
 from consumer.processing.containment import timeouts
-from outbox import schema
+from outbox.postgres import connections
 from outbox.transport import Delivery
 from tests.consumer.processing.handler_clock import HandlerClock
 timeouts._GRACE_SECONDS = 0.2
@@ -49,7 +49,7 @@ if "batch" in sys.argv:
     consumer.on_batch("hangs", timeout_seconds=0.1)(hang)
 else:
     consumer.on("hangs", timeout_seconds=0.1)(hang)
-engine = schema.engine(sys.argv[1], "hangs")
+engine = connections.engine(sys.argv[1], "hangs")
 deliveries = [Delivery("accounts", f"{n}-0", {k.encode(): v.encode() for k, v in
     {"id": id, "type": type, "subject": "A", "data": "1"}.items()}) for n, (id, type) in enumerate(
     [("0199a0a0-0000-7000-8000-000000000001", "credited"), ("0199a0a0-0000-7000-8000-000000000002", "hangs"),

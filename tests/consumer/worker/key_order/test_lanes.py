@@ -167,7 +167,7 @@ def test_replacement_takes_over_a_crashed_worker_at_once(keys, is_first_applied)
     keys.add("a", 2, 3)
     [(_, entries)] = keys.redis.xreadgroup(GROUP, "crashed", {keys.stream_key(): ">"})
     crash = CrashRecord("crashed", deliveries=frozenset({(TOPIC, entries[-2][0].decode())}), explained=True)
-    keys.expect({"a": [1, 2, 3]}, keys.worker(options={"wills": [crash]}))
+    keys.expect({"a": [1, 2, 3]}, keys.worker(options={"crash_records": [crash]}))
 
 
 HANDLERS = """
