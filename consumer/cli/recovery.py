@@ -28,10 +28,9 @@ from consumer.operations.reconcile import Found, Report, repairable
 from consumer.operations.reconcile import reconcile as compare
 from consumer.processing.joined.startup import default_settings
 from consumer.settings import ConsumerSettings
-from outbox import operations
 from outbox.cli import completion
 from outbox.cli.commands import Json, Rate, confirm_or_abort, report_elapsed, signal_flag, with_progress
-from outbox.diagnostics.connections import open_transport
+from outbox.diagnostics.connections import open_transport, opened
 from outbox.errors import SchemaError, SettingsError, TransportError
 from outbox.operations.replay import EVENTS_PER_SECOND, replay_positions
 from outbox.postgres import connections
@@ -108,7 +107,7 @@ def reconcile(
         urls = list(map(database_address, other_outbox or ()))
     except SettingsError as error:
         raise SettingsError(str(error).replace("DATABASE_URL", "--other-outbox", 1)) from None
-    with operations.opened(relay_settings) as (store, outbox, transport):
+    with opened(relay_settings) as (store, outbox, transport):
         with (
             outbox.transaction(),
             connections.connect(settings.database_url.get_secret_value(), "consumer reconcile") as ledger,

@@ -10,7 +10,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field
 
 from consumer.handlers.table import CATCH_ALL
-from outbox.operations import Status
+from outbox.diagnostics.models import Status
 from outbox.text.formatting import format_duration
 from outbox.transport import topic_of
 from outbox.transport.reports import ConsumerStatus

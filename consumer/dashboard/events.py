@@ -13,9 +13,9 @@ from consumer.dashboard.database import ConsumerDatabases
 from consumer.dashboard.formatting import position
 from consumer.dashboard.jobs import find_tasks
 from consumer.dashboard.sources import Sources, StatusCache
+from outbox.diagnostics.models import Status
 from outbox.diagnostics.trace import KeyTrace
 from outbox.envelope import is_queue
-from outbox.operations import Status
 from outbox.transport import queue_of
 
 #: Time limits for scanning the outbox, which has no index on IDs or keys: at first, and on request.

@@ -17,9 +17,9 @@ from typing import Any, Final, TypeVar, cast
 from flask import Flask, abort, before_render_template, g, request
 
 from consumer.ledger.operator.selection import ErrorGroup, FailedMessage, Selection
+from outbox.diagnostics.models import Overview
 from outbox.errors import SettingsError
 from outbox.extension import FailureRecord, PastFailure
-from outbox.operations import Overview
 from outbox.transport import JobState
 from outbox.transport.copies import CopySummary
 

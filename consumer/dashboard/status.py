@@ -12,8 +12,8 @@ from consumer.dashboard.payloads import redact
 from consumer.dashboard.security import is_read_only
 from consumer.dashboard.sources import StatusCache
 from outbox.diagnostics.judge.losses import repaired_losses
+from outbox.diagnostics.models import Status
 from outbox.envelope import QUEUE_PREFIX, is_queue
-from outbox.operations import Status
 from outbox.text.formatting import plain
 
 #: Maximum topics on the overview.

@@ -9,10 +9,17 @@ from typing import Final, Literal
 from outbox.diagnostics.judge.consumers import UngroupedFailures, ungrouped_failures
 from outbox.diagnostics.judge.problems import problems, unpublished_seconds
 from outbox.diagnostics.judge.states import ConsumerState, backlogs, consumer_states, failure_totals
-from outbox.diagnostics.models import QueueBacklog, RecordedTableStatus
+from outbox.diagnostics.models import (
+    GroupStatus,
+    Overview,
+    QueueBacklog,
+    QueueStatus,
+    RecordedTableStatus,
+    Status,
+    StreamStatus,
+)
 from outbox.diagnostics.rates import StatusSnapshot
 from outbox.envelope import QUEUE_PREFIX, is_queue
-from outbox.operations import GroupStatus, Overview, QueueStatus, Status, StreamStatus
 from outbox.text.counts import LowerBound, format_count
 from outbox.text.formatting import format_duration
 from outbox.transport import topic_of

@@ -8,7 +8,7 @@ import redis
 
 from examples.failures.harness import Sandbox, Scenario, crash
 from examples.failures.system import GROUP, STREAM, PaymentSystem, payments
-from outbox.operations import status
+from outbox.diagnostics.monitoring import status
 
 # Of 1,006 payments, 3 are handled before the consumers go down.
 

@@ -23,7 +23,7 @@ from examples.wallet.sandbox import DemoError
 from examples.wallet.settings import database_url
 from examples.wallet.wallets.models import Address, Wallet
 from outbox import Event, OutboxError, record
-from outbox.operations import status
+from outbox.diagnostics.monitoring import status
 from outbox.settings import RelaySettings
 
 PAYMENT_HALALA = 5000

@@ -68,8 +68,8 @@ def status(
 
     Example: as a monitoring probe: outbox status --check
     """
-    from outbox import operations
     from outbox.cli.status_text import check_lines, problem_lines, status_lines
+    from outbox.diagnostics import monitoring
     from outbox.diagnostics.connections import REDIS_TIMEOUT_SECONDS
     from outbox.diagnostics.judge.problems import Thresholds, problems
     from outbox.diagnostics.judge.states import backlogs, consumer_states
@@ -77,7 +77,7 @@ def status(
     settings = relay_settings(schema)
     # A probe waits as long as the relay does, so that one slow reply is not reported as an outage.
     redis_seconds = settings.redis_timeout_seconds if check else REDIS_TIMEOUT_SECONDS
-    found = operations.detailed_overview(settings, consumer_schema_name(), redis_seconds)
+    found = monitoring.detailed_overview(settings, consumer_schema_name(), redis_seconds)
     current = problems(found, Thresholds(max_age, max_failing))
     states = consumer_states(found.status, Thresholds(max_age, max_failing))
     if as_json:
@@ -147,10 +147,10 @@ def queues(
 
     Example: outbox queues
     """
-    from outbox import operations
     from outbox.cli.status_text import QUEUE_COLUMNS, queue_cells, table_lines
+    from outbox.diagnostics import monitoring
 
-    found = operations.queues(relay_settings(schema), consumer_schema_name())
+    found = monitoring.queues(relay_settings(schema), consumer_schema_name())
     if as_json:
         typer.echo(json.dumps([asdict(each) for each in found], indent=2, default=datetime.isoformat))
     elif found:

@@ -53,12 +53,12 @@ def drop_group(
 
     Example: outbox drop-group reports --topic clicks
     """
-    from outbox import operations
+    from outbox.operations import admin
 
     source = "all its topics" if topic is None else topic
     question = f"Drop group {name} from {source}, and let its unacknowledged events expire?"
     confirm_or_abort(question, yes=yes, as_json=as_json)
-    streams = operations.drop_group(relay_settings(schema), name, force=force, topic=topic)
+    streams = admin.drop_group(relay_settings(schema), name, force=force, topic=topic)
     message = "\n".join(f"dropped group {name} from stream {stream}" for stream in streams)
     typer.echo(json.dumps({"group": name, "streams": streams}) if as_json else message)
 
@@ -98,10 +98,10 @@ def new_epoch(
 
     Example: outbox new-epoch
     """
-    from outbox import operations
+    from outbox.operations import admin
 
     confirm_or_abort("Make this database the only active publisher?", yes=yes, as_json=as_json)
-    epoch = operations.new_epoch(relay_settings(schema))
+    epoch = admin.new_epoch(relay_settings(schema))
     typer.echo(json.dumps({"epoch": epoch}) if as_json else f"started epoch {epoch}")
 
 
@@ -137,7 +137,7 @@ def replay(
 
     Example: events since noon, for all consumers: outbox replay --since 2026-01-31T12:00:00+03:00
     """
-    from outbox import operations
+    from outbox.diagnostics.connections import opened
     from outbox.operations import replay as replays
     from outbox.transport import replay_stream, streams_of
 
@@ -155,7 +155,7 @@ def replay(
         batches=_parse_range("--batch", batch),
         after_position=after,
     )
-    with operations.opened(settings) as (store, connection, transport):
+    with opened(settings) as (store, connection, transport):
         with report_elapsed("reading the outbox"):
             chosen = replays.survey(store, connection, selection)
         total = sum(found.events for found in chosen)

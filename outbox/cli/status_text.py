@@ -5,13 +5,20 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 from typing import get_args
 
-from outbox import operations
 from outbox.diagnostics.judge.consumers import UngroupedFailures, ungrouped_failures
 from outbox.diagnostics.judge.copies import describe_copy, describe_source
 from outbox.diagnostics.judge.failures import describe_job_status
 from outbox.diagnostics.judge.losses import repaired_losses
 from outbox.diagnostics.judge.states import Backlog, ConsumerState
-from outbox.diagnostics.models import QueueBacklog, RecordedTableStatus
+from outbox.diagnostics.models import (
+    GroupStatus,
+    Overview,
+    QueueBacklog,
+    QueueStatus,
+    RecordedTableStatus,
+    ReplayStreamStatus,
+    StreamStatus,
+)
 from outbox.doctor import Finding
 from outbox.envelope import Priority
 from outbox.text.counts import format_count, format_number
@@ -86,7 +93,7 @@ def copy_lines(consumer: ConsumerStatus) -> Iterator[str]:
         yield plain(f"copy {copy.table} of {consumer.name} ({describe_source(copy)}): {describe_copy(copy)}")
 
 
-def status_lines(overview: operations.Overview, states: Sequence[ConsumerState] = ()) -> Iterator[str]:
+def status_lines(overview: Overview, states: Sequence[ConsumerState] = ()) -> Iterator[str]:
     """Format the status as human-readable lines."""
     found = overview.status
     memory = "?" if found.redis_error else "no limit"
@@ -146,7 +153,7 @@ def _recorded_table_line(table: RecordedTableStatus) -> str:
     return plain(line)
 
 
-def _stream_lines(stream: operations.StreamStatus, redis_error: str | None) -> Iterator[str]:
+def _stream_lines(stream: StreamStatus, redis_error: str | None) -> Iterator[str]:
     entries = "1 entry" if stream.entries == 1 else f"{stream.entries:,} entries"
     if stream.is_foreign:
         yield f"stream {plain(stream.stream)}  {'? entries' if stream.error else entries}  not from this database"
@@ -165,7 +172,7 @@ def _stream_lines(stream: operations.StreamStatus, redis_error: str | None) -> I
         yield "  no consumer has read this stream"
 
 
-def _queue_lines(queue: QueueBacklog, groups: Sequence[operations.GroupStatus]) -> Iterator[str]:
+def _queue_lines(queue: QueueBacklog, groups: Sequence[GroupStatus]) -> Iterator[str]:
     """Describe jobs by state. A count of unacknowledged events would include jobs that finished after a delayed one."""
     counts, orphaned = queue.counts, f" ({queue.orphaned:,} orphaned)" if queue.orphaned else ""
     yield (
@@ -179,14 +186,14 @@ def _queue_lines(queue: QueueBacklog, groups: Sequence[operations.GroupStatus]) 
         yield f"  group {plain(group.name)}: {progress}{_failure_counts(group)}{_presence(group)}"
 
 
-def _presence(group: operations.GroupStatus) -> str:
+def _presence(group: GroupStatus) -> str:
     if group.there is False:
         return "  NOT IN REDIS"
     # Not "last seen": before version 7.2, Redis counts only the reads that return entries.
     return "" if group.idle_seconds is None else f"  last read {_seconds(group.idle_seconds)} ago"
 
 
-def _group_line(group: operations.GroupStatus) -> str:
+def _group_line(group: GroupStatus) -> str:
     name = group.name if group.name.isprintable() else repr(group.name)
     undelivered = format_number(group.undelivered)
     pending = "?" if group.there is None else f"{group.pending:,}"
@@ -217,7 +224,7 @@ QUEUE_COLUMNS = (
 )
 
 
-def queue_cells(found: operations.QueueStatus) -> tuple[str, ...]:
+def queue_cells(found: QueueStatus) -> tuple[str, ...]:
     consumer = "-" if found.consumer is None else found.consumer
     ended = (found.kept.get(status, 0) for status in ("completed", "cancelled"))
     ready = "/".join(f"{found.ready.get(priority, 0):,}" for priority in get_args(Priority))
@@ -239,7 +246,7 @@ def table_lines(rows: Sequence[Sequence[str]]) -> Iterator[str]:
         yield "  ".join(cell.ljust(width) for cell, width in zip(row, widths, strict=True)).rstrip()
 
 
-def _failure_counts(group: operations.GroupStatus | operations.ReplayStreamStatus | UngroupedFailures) -> str:
+def _failure_counts(group: GroupStatus | ReplayStreamStatus | UngroupedFailures) -> str:
     """Format the consumer's counts of waiting events and dead letters."""
     waiting = f", {group.waiting:,} retrying or parked" if group.waiting else ""
     if group.dead is None:

@@ -27,10 +27,10 @@ from outbox.diagnostics.findings import Level
 from outbox.diagnostics.judge.consumers import ungrouped_failures
 from outbox.diagnostics.judge.problems import problems
 from outbox.diagnostics.judge.states import consumer_states
+from outbox.diagnostics.models import GroupStatus, StreamStatus
 from outbox.diagnostics.rates import RESPONSE_TIMEOUT_SECONDS, StatusSnapshot, sample_rates, take_snapshot, unsealed
 from outbox.envelope import QUEUE_PREFIX, is_queue
 from outbox.errors import OutboxError
-from outbox.operations import GroupStatus, StreamStatus
 from outbox.settings import RelaySettings
 from outbox.text.counts import format_number
 from outbox.text.formatting import format_duration, one_line, plain

@@ -56,7 +56,7 @@ def take_snapshot(
         before: An earlier snapshot, used to compute `StatusSnapshot.rates`.
 
     Raises:
-        SchemaError, psycopg.Error: See `outbox.operations.status`.
+        SchemaError, psycopg.Error: See `outbox.diagnostics.monitoring.status`.
     """
     since = {stream.stream: stream.batch for stream in before.found.status.streams} if before else {}
     found = site_overview(settings, consumer_schema, RESPONSE_TIMEOUT_SECONDS, since)

@@ -13,12 +13,14 @@ from typing import Final
 
 import psycopg
 
-from outbox import clock, operations
+from outbox import clock
+from outbox.diagnostics import monitoring
 from outbox.diagnostics.cache import BackgroundCache
 from outbox.diagnostics.judge.consumer_problems import consumer_problems
 from outbox.diagnostics.judge.failures import describe_pause
 from outbox.diagnostics.judge.problems import problems
 from outbox.diagnostics.judge.states import backlogs
+from outbox.diagnostics.models import FailureCounts, Overview, StreamStatus
 from outbox.doctor import Finding
 from outbox.envelope import is_queue
 from outbox.errors import OutboxError
@@ -105,12 +107,12 @@ class Gauges:
 
     def _query_servers(self) -> GaugeValues:
         # Query Redis first, so that its result is available even if PostgreSQL hangs.
-        is_redis_up, share = operations.redis_memory(self._settings)
+        is_redis_up, share = monitoring.redis_memory(self._settings)
         self._partial = _server_gauges(is_redis_up, share)
         if isinstance(self._settings, RelaySettings):
-            overview = operations.overview(self._settings, self._consumer_schema, _DATABASE_TIMEOUT_SECONDS)
+            overview = monitoring.overview(self._settings, self._consumer_schema, _DATABASE_TIMEOUT_SECONDS)
             return _relay_gauges(overview, self._settings.name)
-        failures = operations.failure_counts(self._settings, self._consumer_schema, _DATABASE_TIMEOUT_SECONDS)
+        failures = monitoring.failure_counts(self._settings, self._consumer_schema, _DATABASE_TIMEOUT_SECONDS)
         values = _server_gauges(is_redis_up, share, is_database_up=True)
         _add_failures(values, failures)
         for consumer in failures.consumers:
@@ -138,7 +140,7 @@ def _server_gauges(
     return values
 
 
-def _relay_gauges(overview: operations.Overview, configured_name: str | None) -> GaugeValues:
+def _relay_gauges(overview: Overview, configured_name: str | None) -> GaugeValues:
     status = overview.status
     values = _server_gauges(status.redis_error is None, status.memory_share, is_database_up=True)
     values.streams = frozenset(stream.stream for stream in status.streams)
@@ -178,7 +180,7 @@ def _relay_gauges(overview: operations.Overview, configured_name: str | None) ->
     return values
 
 
-def _add_stream(values: GaugeValues, stream: operations.StreamStatus) -> None:
+def _add_stream(values: GaugeValues, stream: StreamStatus) -> None:
     topic = topic_of(stream.stream)
     if stream.unpublished is not None:
         values.add("outbox_backlog_events", (topic,), stream.unpublished)
@@ -211,7 +213,7 @@ def _add_problems(values: GaugeValues, findings: Iterable[Finding]) -> None:
         values.add("outbox_problems", (finding.code, finding.level, finding.consumer or ""), 1)
 
 
-def _add_failures(values: GaugeValues, failures: operations.FailureCounts) -> None:
+def _add_failures(values: GaugeValues, failures: FailureCounts) -> None:
     """Count dead letters and waiting events by consumer and topic, summing lanes and replay streams."""
     for name, counts in (("outbox_dead_letters", failures.dead), ("outbox_waiting_events", failures.waiting)):
         if counts is not None:

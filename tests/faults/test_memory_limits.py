@@ -13,8 +13,8 @@ import pytest
 import redis
 
 from outbox import InvalidEvent, record
+from outbox.diagnostics.monitoring import status
 from outbox.embedded import ValkeyServer
-from outbox.operations import status
 from tests.faults.outages import (
     CONSUMER,
     SHORT_INTERVALS,

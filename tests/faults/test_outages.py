@@ -18,12 +18,13 @@ import pytest
 from consumer.processing.outcomes import Outcome
 from consumer.settings import ConsumerSettings
 from consumer.worker import Worker
-from outbox import SettingsError, operations
-from outbox.diagnostics.connections import REDIS_TIMEOUT_SECONDS
+from outbox import SettingsError
+from outbox.diagnostics import monitoring
+from outbox.diagnostics.connections import REDIS_TIMEOUT_SECONDS, opened
+from outbox.diagnostics.monitoring import status
 from outbox.doctor import examine
 from outbox.embedded import ValkeyServer
 from outbox.errors import TransportError
-from outbox.operations import opened, status
 from outbox.operations.replay import Selection, replay
 from outbox.telemetry import StreamFailed
 from tests.faults.outages import (
@@ -199,7 +200,7 @@ def test_unresponsive_redis_does_not_block_producers_status_or_doctor(
     assert {(f.code, f.level) for f in findings if f.level == "error"} >= {("redis-unavailable", "error")}
     assert "schema-revision" in {f.code for f in findings}
     server.resume()
-    eventually(lambda: operations.status(harness.settings()).streams[0].unpublished == 0)
+    eventually(lambda: monitoring.status(harness.settings()).streams[0].unpublished == 0)
     assert harness.consume() == Counter(ids)
     assert all(
         relay.poll() is None and "Traceback" not in log.read_text() for relay, log in zip(relays, logs, strict=True)

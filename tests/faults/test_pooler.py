@@ -29,8 +29,11 @@ from consumer.operations import doctor as consumer_doctor
 from consumer.settings import ConsumerSettings
 from consumer.worker import Worker
 from outbox import doctor as outbox_doctor
-from outbox import operations, record
+from outbox import record
+from outbox.diagnostics import monitoring
+from outbox.diagnostics.connections import opened
 from outbox.errors import SettingsError
+from outbox.operations import admin
 from outbox.postgres import poolers
 from outbox.postgres import schema as schemas
 from tests.faults.outages import (
@@ -214,7 +217,7 @@ def test_idle_relay_detects_events_without_listen(harness: RelayHarness, bouncer
     findings = outbox_doctor.examine(harness.settings())
     found = next(found for found in findings if found.code == "database-pooler")
     assert (found.level, "in transaction mode" in found.what) == ("ok", True)
-    assert operations.status(harness.settings()).relays is None, "relays cannot be counted through a pooler"
+    assert monitoring.status(harness.settings()).relays is None, "relays cannot be counted through a pooler"
     for _ in range(3):
         with psycopg.connect(harness.database_url) as connection:
             assert connection.execute("SELECT count(*) FROM pg_listening_channels()").fetchone() == (0,)
@@ -397,9 +400,9 @@ def test_statement_pooling_is_refused(
         lambda: schemas.upgrade(url, "consumer"),
         harness.relay().run_once,
         Worker(ledger, worker_settings).run_once,
-        lambda: operations.status(relay_settings),
-        lambda: operations.drop_group(relay_settings, "x"),
-        operations.opened(relay_settings).__enter__,
+        lambda: monitoring.status(relay_settings),
+        lambda: admin.drop_group(relay_settings, "x"),
+        opened(relay_settings).__enter__,
     ]
     for number, work in enumerate(refused):
         with pytest.raises(SettingsError) as caught:

@@ -10,7 +10,7 @@ from pathlib import Path
 import psycopg
 import pytest
 
-from outbox import operations
+from outbox.diagnostics import monitoring
 from outbox.doctor import examine
 from outbox.embedded import PostgresServer, ValkeyServer
 from outbox.postgres import connections
@@ -73,14 +73,14 @@ def test_status_and_doctor_time_out_when_postgresql_hangs(
 
         monkeypatch.setattr(connections, "connect", connect_and_hang)
     with pytest.raises(psycopg.OperationalError):
-        operations.status(settings)
+        monitoring.status(settings)
     if when == "after":
         postgres.resume()
     found = [(finding.code, finding.level) for finding in examine(settings) if finding.level == "error"]
     assert found == [("database-unavailable", "error")]
     postgres.resume()
     monkeypatch.undo()
-    assert operations.status(harness.settings()).relays == 0
+    assert monitoring.status(harness.settings()).relays == 0
 
 
 @pytest.mark.core

@@ -14,8 +14,8 @@ from pathlib import Path
 import pytest
 import redis
 
+from outbox.diagnostics.monitoring import status
 from outbox.embedded import ValkeyServer, redis_servers
-from outbox.operations import status
 from pytest_outbox import missing
 from tests.faults.outages import CONSUMER, RELAY, RETRYING, SHORT_TIMEOUTS, start_logged
 from tests.support.proxy import Proxy, port_of, through

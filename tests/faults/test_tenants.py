@@ -15,8 +15,9 @@ from psycopg import sql
 from consumer.operations.doctor import examine as examine_consumer
 from consumer.settings import ConsumerSettings
 from outbox import Writer
+from outbox.diagnostics.monitoring import status
 from outbox.doctor import Finding, examine
-from outbox.operations import drop_group, status
+from outbox.operations.admin import drop_group
 from outbox.postgres import schema as schemas
 from outbox.settings import RelaySettings
 from tests.support.relay_harness import RelayHarness, ledger

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from outbox.operations import detailed_overview
+from outbox.diagnostics.monitoring import detailed_overview
 from tests.support.deadlines import long_diagnostic_timeouts as long_diagnostic_timeouts
 
 _SECONDS = 60

@@ -15,10 +15,10 @@ from werkzeug.test import TestResponse
 from consumer.dashboard.app import create_app
 from consumer.dashboard.sources import Sources
 from consumer.ledger import Operations
+from outbox.diagnostics.models import FailureCounts, GroupStatus, Overview, Status, StreamStatus
 from outbox.diagnostics.rates import StatusSnapshot
 from outbox.diagnostics.trace import KeyTrace, Trace
 from outbox.doctor import Finding
-from outbox.operations import FailureCounts, GroupStatus, Overview, Status, StreamStatus
 from outbox.settings import DashboardSettings
 from outbox.store import OutboxRow
 from tests.support.probing import refusing_port

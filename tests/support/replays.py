@@ -7,7 +7,7 @@ import subprocess
 import sys
 from typing import Any
 
-from outbox.operations import opened
+from outbox.diagnostics.connections import opened
 from outbox.operations.replay import Selection, Step, replay, survey
 from tests.support import forkserver
 from tests.support.paths import ROOT

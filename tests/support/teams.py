@@ -15,7 +15,8 @@ from consumer.worker import Worker
 from outbox import Event, Job, record
 from outbox.cli import app
 from outbox.diagnostics.judge.problems import Thresholds, problems
-from outbox.operations import Status, detailed_overview
+from outbox.diagnostics.models import Status
+from outbox.diagnostics.monitoring import detailed_overview
 from outbox.relay import Relay
 from outbox.settings import RelaySettings
 from tests.support import cached_cli

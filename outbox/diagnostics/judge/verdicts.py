@@ -22,7 +22,7 @@ def relay_problem(
     """Report that no relay can publish.
 
     Args:
-        stale, is_moved, relays: See `outbox.operations.Status`.
+        stale, is_moved, relays: See `outbox.diagnostics.models.Status`.
         backlog: A description of the unpublished events. Empty if there are none.
         is_relay_expected: False for the doctor. It runs before a relay starts, and an error would prevent that start.
         may_be_restarting: The backlog is no older than a deployment would make it.

@@ -12,7 +12,8 @@ import pytest
 import redis
 
 from consumer import Consumer
-from outbox import Job, jobs, operations
+from outbox import Job, jobs
+from outbox.diagnostics import monitoring
 from outbox.embedded import ValkeyServer
 from outbox.transport import ListTransport
 from outbox.transport.redis import acl
@@ -45,7 +46,7 @@ def test_each_outbox_reports_its_own_queues_and_failures(shared: SharedTopics) -
     shared.start_worker(mailer())
 
     def summary() -> list[list[tuple[Any, ...]]]:
-        found = [operations.queues(shared.settings(name)) for name in OUTBOXES]
+        found = [monitoring.queues(shared.settings(name)) for name in OUTBOXES]
         return [[(q.queue, q.consumer, sum(q.ready.values()), q.waiting, q.dead) for q in each] for each in found]
 
     shared.run(lambda: (status(shared, dead), status(shared, waiting)) == ("failed", "waiting"))

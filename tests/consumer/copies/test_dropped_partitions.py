@@ -4,7 +4,7 @@ import pytest
 
 from consumer.copies.phases import Phase
 from outbox.diagnostics.judge.copies import copy_problems
-from outbox.operations import new_epoch
+from outbox.operations.admin import new_epoch
 from outbox.transport.copies import Differences
 from outbox.transport.reports import ConsumerStatus
 from tests.support import loop_clock

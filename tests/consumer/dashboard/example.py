@@ -13,12 +13,19 @@ import psycopg
 
 from consumer.dashboard.cache import History
 from consumer.dashboard.sources import Sources
-from outbox.diagnostics.models import QueueBacklog
+from outbox.diagnostics.models import (
+    FailureCounts,
+    GroupStatus,
+    Overview,
+    QueueBacklog,
+    QueueStatus,
+    Status,
+    StreamStatus,
+)
 from outbox.diagnostics.rates import Rates, StatusSnapshot
 from outbox.diagnostics.trace import KeyTrace, Trace
 from outbox.doctor import Finding
 from outbox.extension import FailureRecord, LedgerRow
-from outbox.operations import FailureCounts, GroupStatus, Overview, QueueStatus, Status, StreamStatus
 from outbox.store import OutboxRow, SealedBatch
 from outbox.transport.reports import ConsumerStatus, FailureSummary
 from outbox.transport.workers import HandlerTotals, RunningCall, WorkerReport

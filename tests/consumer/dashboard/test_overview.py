@@ -20,10 +20,9 @@ from consumer.dashboard.problems import links
 from consumer.dashboard.sources import Sources
 from outbox.diagnostics.judge import verdicts
 from outbox.diagnostics.judge.problems import BY_HARM, problems
-from outbox.diagnostics.models import QueueBacklog
+from outbox.diagnostics.models import FailureCounts, Overview, QueueBacklog, Status, StreamStatus
 from outbox.diagnostics.rates import StatusSnapshot
 from outbox.doctor import Finding, error, warning
-from outbox.operations import FailureCounts, Overview, Status, StreamStatus
 from outbox.transport.reports import LOST, LOST_APPLIED, ConsumerStatus, FailureSummary
 from tests.consumer.dashboard.example import group
 from tests.support.browser import browser as browser

@@ -13,9 +13,9 @@ from consumer.settings import ConsumerSettings
 from consumer.worker import Worker
 from outbox.diagnostics.judge.consumers import reported_counts
 from outbox.diagnostics.judge.states import consumer_states
-from outbox.diagnostics.models import RecordedTableStatus
+from outbox.diagnostics.models import RecordedTableStatus, Status, StreamStatus
+from outbox.diagnostics.monitoring import failure_counts, status
 from outbox.metrics.gauges import GaugeValues, _add_failures
-from outbox.operations import Status, StreamStatus, failure_counts, status
 from outbox.transport.reports import REPORTS_KEY, SUMMARY_ROWS, ConsumerStatus, FailureSummary, with_lower_bounds
 from tests.consumer.dashboard.example import group
 from tests.consumer.dashboard.test_overview import dashboard

@@ -10,9 +10,11 @@ from consumer.cli import app
 from consumer.operations.doctor import examine
 from consumer.settings import ConsumerSettings
 from consumer.worker import Worker
-from outbox import Job, operations, record
+from outbox import Job, record
+from outbox.diagnostics import monitoring
 from outbox.diagnostics.judge.problems import problems
 from outbox.errors import OutboxRefused
+from outbox.operations import admin
 from outbox.settings import RelaySettings
 from outbox.transport import Router
 from outbox.transport.redis.servers import Server
@@ -64,7 +66,7 @@ def refusal(worker):
 def errors(database_url, redis_url, prefix):
     """Return the codes that make `outbox status --check` fail."""
     settings = RelaySettings(database_url=database_url, redis_url=redis_url, key_prefix=prefix)
-    return {each.code for each in problems(operations.detailed_overview(settings)) if each.level == "error"}
+    return {each.code for each in problems(monitoring.detailed_overview(settings)) if each.level == "error"}
 
 
 def doctor(shards, redis_url, prefix):
@@ -84,7 +86,7 @@ def take_over(shards):
     """Let another database take the unnamed outbox's streams, and return it with the IDs of its events."""
     successor = shards.add(None, start=False)
     ids = successor.write(2)
-    operations.new_epoch(successor.settings())
+    admin.new_epoch(successor.settings())
     successor.resume()
     return successor, ids
 
@@ -156,7 +158,7 @@ def test_outbox_that_takes_a_running_workers_stream_is_refused_until_it_is_adopt
         assert "outbox-refused" not in errors(url, redis_url, shards.prefix)
 
     successor.stop()
-    operations.new_epoch(producer.settings())
+    admin.new_epoch(producer.settings())
     loop_clock.advance(60)
     refusal(worker)  # the old outbox is no longer accepted
 
@@ -177,7 +179,7 @@ def test_worker_that_misses_a_loss_of_data_refuses_the_new_owner(shards):
     # The manual's recovery.
     intruder.stop()
     shards.redis.delete(producer.key(), *shards.redis.scan_iter(f"{producer.key()}:*"))
-    operations.new_epoch(producer.settings())
+    admin.new_epoch(producer.settings())
     producer.resume()
     shards.publish(producer)
     shards.apply(worker)
@@ -231,7 +233,7 @@ def test_replaced_redis_new_epoch_and_new_shard_need_no_step(shards, staging, ca
     producer = feed(shards)
     producer.stop()
     producer.prefix = staging.prefix
-    operations.new_epoch(producer.settings())
+    admin.new_epoch(producer.settings())
     producer.resume()
     worker = shards.worker(key_prefix=staging.prefix)
     shards.publish(producer)
@@ -259,7 +261,7 @@ def test_outbox_in_the_consumers_own_database_is_accepted(shards):
     worker = shards.worker(database=database)
     shards.apply(worker, database=database)
     shards.publish(local)
-    operations.new_epoch(local.settings())
+    admin.new_epoch(local.settings())
     local.resume()
     shards.apply(worker, database=database)
 

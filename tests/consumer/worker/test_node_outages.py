@@ -11,8 +11,9 @@ from consumer.operations.checkpoint_checks import check_checkpoints
 from consumer.processing.processor import Processor
 from consumer.settings import ConsumerSettings
 from consumer.worker import Worker
-from outbox import operations
+from outbox.diagnostics import monitoring
 from outbox.errors import DatabaseUnavailable, NodeUnavailable, StreamUnusable, TransportError, TransportUnavailable
+from outbox.operations import admin
 from outbox.transport import Router, streams_of
 from outbox.transport.redis.servers import Server
 from outbox.transport.reports import REPORTS_KEY
@@ -144,9 +145,9 @@ def test_unavailable_reports_are_neither_denied_nor_empty(scene, failing, caplog
     failing[REPORTS_KEY] = TIMEOUT
     scene.apply(scene.worker(), 1)
     assert actions(caplog) == set()
-    assert operations.status(scene.outbox.settings()).redis_error
+    assert monitoring.status(scene.outbox.settings()).redis_error
     with pytest.raises(NodeUnavailable):
-        operations.drop_group(scene.outbox.settings(), "ledger", force=True)
+        admin.drop_group(scene.outbox.settings(), "ledger", force=True)
 
 
 def test_doctor_does_not_blame_the_acl_for_an_outage(scene, failing):

@@ -5,7 +5,8 @@ import pytest
 from consumer import Order
 from consumer.ledger.gaps import Gaps, list_gaps
 from consumer.ledger.outboxes import KnownOutboxes
-from outbox import operations
+from outbox.diagnostics import monitoring
+from outbox.diagnostics.connections import opened
 from outbox.relay.retention import purge_expired
 from outbox.store import Expiry, Store
 from outbox.transport.naming import outbox_of
@@ -182,7 +183,7 @@ def test_pending_gap_holds_the_retention_of_its_outbox_only(shards):
     eu, us, worker = shards.add("eu"), shards.add("us"), shards.worker()
     shards.publish(eu), shards.publish(us)
     shards.settle(worker)
-    with operations.opened(eu.settings()) as (_, _, transport):
+    with opened(eu.settings()) as (_, _, transport):
         transport.reports.write_pending_gaps("ledger", [f"{TOPIC}:outbox=eu"])
     held = "SELECT count(backfill_since) FROM outbox_group"
     shards.run(until=lambda: eu.one(held))
@@ -242,7 +243,7 @@ def test_absent_outbox_is_reported_and_holds_the_ledger(shards, caplog, name):
         shards.redis.hset(f"{eu.key(TOPIC)}:outboxes", "eu", f"1 {next(seconds)}")  # as its relay would meanwhile
         bound = retention_bound(shards, worker)
         shards.later(worker, 5)
-        return bound is None, operations.status(eu.settings()).consumers[0].absent_outboxes
+        return bound is None, monitoring.status(eu.settings()).consumers[0].absent_outboxes
 
     seconds = iter(range(1, 10_000))
     reported()

@@ -12,7 +12,7 @@ from consumer.settings import ConsumerSettings
 from consumer.worker import Worker
 from outbox import Event, record
 from outbox.errors import NodeUnavailable, SettingsError, TransportUnavailable
-from outbox.operations import drop_group
+from outbox.operations.admin import drop_group
 from outbox.operations.replay import Selection, replay
 from outbox.relay.recovery.backfill_range import BackfillRange
 from outbox.store import Store

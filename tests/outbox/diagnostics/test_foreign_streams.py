@@ -16,8 +16,9 @@ from consumer import Consumer, Reject
 from consumer.worker import Worker
 from outbox import Event, Job
 from outbox.diagnostics.judge.states import consumer_states
+from outbox.diagnostics.models import Status
+from outbox.diagnostics.monitoring import overview
 from outbox.diagnostics.rates import take_snapshot
-from outbox.operations import Status, overview
 from outbox.settings import RelaySettings
 from outbox.transport import stream_of
 from outbox.transport.redis import acl

@@ -15,8 +15,8 @@ from consumer.settings import ConsumerSettings
 from consumer.worker import Worker
 from outbox.diagnostics.judge.problems import problems
 from outbox.diagnostics.judge.states import consumer_states
+from outbox.diagnostics.monitoring import detailed_overview, failure_counts, status
 from outbox.diagnostics.trace import trace
-from outbox.operations import detailed_overview, failure_counts, status
 from outbox.postgres import schema
 from outbox.transport import Router
 from tests.outbox.operations.status import command

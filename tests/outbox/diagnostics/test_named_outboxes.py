@@ -18,11 +18,12 @@ from consumer.settings import ConsumerSettings
 from consumer.worker import Worker
 from outbox import Job, record
 from outbox.cli.application import app
+from outbox.diagnostics.connections import opened
 from outbox.diagnostics.judge.problems import Thresholds, problems
+from outbox.diagnostics.monitoring import detailed_overview, overview, queues, status
 from outbox.diagnostics.trace import trace
 from outbox.doctor import examine
 from outbox.metrics import Metrics
-from outbox.operations import detailed_overview, opened, overview, queues, status
 from outbox.relay import Relay
 from outbox.settings import DashboardSettings
 from outbox.transport import Router

@@ -8,8 +8,9 @@ from typing import Any
 import psycopg
 import pytest
 
+from outbox.diagnostics.models import StreamStatus
+from outbox.diagnostics.monitoring import status
 from outbox.embedded import ValkeyServer
-from outbox.operations import StreamStatus, status
 from tests.outbox.operations.status import GROUP, command
 from tests.support.relay_harness import TOPIC, RelayHarness, drain
 from tests.support.waiting import eventually

@@ -28,12 +28,13 @@ from consumer.worker.pausing.limits import LIMITS_SECONDS
 from outbox import Job, record
 from outbox.cli.application import app as outbox_cli
 from outbox.diagnostics.judge.problems import Thresholds, problems
+from outbox.diagnostics.monitoring import detailed_overview, queues, status
 from outbox.diagnostics.rates import take_snapshot
 from outbox.doctor import Finding
 from outbox.doctor.findings import dangerous
 from outbox.embedded import ValkeyServer
 from outbox.errors import TransportUnavailable
-from outbox.operations import detailed_overview, drop_group, queues, status
+from outbox.operations.admin import drop_group
 from outbox.relay import Relay
 from outbox.settings import DashboardSettings
 from outbox.transport.reports import REPORTS_KEY, SUMMARY_ROWS

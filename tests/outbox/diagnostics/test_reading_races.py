@@ -1,10 +1,12 @@
 """The readers, while the servers change between two of their requests or answer only in part."""
 
+from outbox.diagnostics.connections import opened
 from outbox.diagnostics.facts import OutboxFacts
+from outbox.diagnostics.monitoring import status
 from outbox.diagnostics.read import site
 from outbox.diagnostics.read.foreign_streams import read_foreign_streams
 from outbox.errors import NodeUnavailable
-from outbox.operations import new_epoch, opened, status
+from outbox.operations.admin import new_epoch
 from outbox.transport import StreamTransport
 from tests.support.relay_harness import TOPIC, drain
 

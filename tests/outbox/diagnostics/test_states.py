@@ -21,8 +21,9 @@ from outbox.cli.application import app as outbox_cli
 from outbox.diagnostics.judge.problems import problems
 from outbox.diagnostics.judge.states import ConsumerState, consumer_states
 from outbox.diagnostics.models import Thresholds
+from outbox.diagnostics.monitoring import detailed_overview, status
 from outbox.errors import SettingsError
-from outbox.operations import detailed_overview, drop_group, status
+from outbox.operations.admin import drop_group
 from outbox.transport.reports import REPORTS_KEY
 from tests.support import cached_cli, loop_clock
 from tests.support.relay_harness import TOPIC, RelayHarness, drain

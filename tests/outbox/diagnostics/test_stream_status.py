@@ -13,7 +13,8 @@ from typing import Any
 
 import pytest
 
-from outbox.operations import opened, status
+from outbox.diagnostics.connections import opened
+from outbox.diagnostics.monitoring import status
 from outbox.operations.replay import Selection, replay
 from outbox.transport import StreamTransport, replay_stream
 from tests.outbox.operations.status import GROUP, command, publish_and_persist

@@ -8,9 +8,9 @@ import pytest
 
 from outbox.cli.status_text import problem_lines
 from outbox.diagnostics.judge.problems import problems
+from outbox.diagnostics.monitoring import overview
 from outbox.doctor import examine
 from outbox.errors import StaleRelay
-from outbox.operations import overview
 from tests.support.outbox_findings import GROUP, finding_for, single
 from tests.support.relay_harness import TOPIC, RelayHarness, drain
 from tests.support.waiting import eventually

@@ -15,10 +15,10 @@ import pytest
 from consumer.operations.doctor import examine as examine_consumer
 from consumer.settings import ConsumerSettings
 from outbox import doctor
+from outbox.diagnostics.monitoring import status
 from outbox.doctor import Finding, Limits, examine, postgres_checks
 from outbox.embedded import PostgresServer, ValkeyServer
 from outbox.extension import consumer_extension
-from outbox.operations import status
 from outbox.postgres import schema
 from outbox.postgres.roles import DELAYING, MAINTENANCE, PUBLISHING
 from outbox.store import BEGINNING, DatabaseFacts, Expiry, Store, Window, database_facts

@@ -6,7 +6,8 @@ import queue
 
 import pytest
 
-from outbox import operations
+from outbox.diagnostics import monitoring
+from outbox.diagnostics.models import FailureCounts
 from outbox.metrics import gauges
 from outbox.metrics.gauges import Gauges
 from outbox.settings import Settings
@@ -32,8 +33,8 @@ def test_previous_result_is_served_only_if_collection_is_consistently_slow(
 
     loop_clock.stop("outbox.metrics.gauges", "outbox.diagnostics.cache")
     monkeypatch.setattr(gauges, "SCRAPE_WAIT_SECONDS", 0.01)
-    monkeypatch.setattr(operations, "redis_memory", redis_memory)
-    monkeypatch.setattr(operations, "failure_counts", lambda *_: operations.FailureCounts([], None, None))
+    monkeypatch.setattr(monitoring, "redis_memory", redis_memory)
+    monkeypatch.setattr(monitoring, "failure_counts", lambda *_: FailureCounts([], None, None))
     collector = Gauges(Settings(**UNREACHABLE), "public")
 
     def redis_is_up() -> bool:
@@ -64,9 +65,9 @@ def test_previous_result_is_served_only_if_collection_is_consistently_slow(
 
 
 def test_consumer_reports_redis_memory_alongside_its_failure_counts(monkeypatch: pytest.MonkeyPatch) -> None:
-    failures = operations.FailureCounts([], {("payments", "wallet"): 3}, None)
-    monkeypatch.setattr(operations, "redis_memory", lambda _: (True, 0.75))
-    monkeypatch.setattr(operations, "failure_counts", lambda *_: failures)
+    failures = FailureCounts([], {("payments", "wallet"): 3}, None)
+    monkeypatch.setattr(monitoring, "redis_memory", lambda _: (True, 0.75))
+    monkeypatch.setattr(monitoring, "failure_counts", lambda *_: failures)
     series = Gauges(Settings(**UNREACHABLE), "public").latest().series
     assert series["outbox_dead_letters"] == {("wallet", "payments"): 3}
     assert series["outbox_redis_memory_ratio"] == {(): 0.75}

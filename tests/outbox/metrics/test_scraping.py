@@ -20,7 +20,8 @@ from consumer.processing.outcomes import Outcome
 from consumer.settings import ConsumerSettings
 from consumer.worker import Worker
 from consumer.worker.shared_state import allocate_states
-from outbox import Event, Job, operations, record
+from outbox import Event, Job, record
+from outbox.diagnostics import monitoring
 from outbox.diagnostics.judge.problems import BY_HARM
 from outbox.embedded import ValkeyServer
 from outbox.embedded.system import random_free_port
@@ -281,7 +282,7 @@ def test_query_count_is_independent_of_topic_count(harness: RelayHarness, monkey
             harness.write(1, topic=f"t{number}")
         drain(relay)
         calls.clear()
-        overview = operations.overview(harness.settings())
+        overview = monitoring.overview(harness.settings())
         assert [group.unacknowledged > 0 for stream in overview.status.streams for group in stream.groups] == [
             True
         ] * topics

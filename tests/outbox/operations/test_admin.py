@@ -10,7 +10,7 @@ import pytest
 
 from outbox.embedded import ValkeyServer
 from outbox.errors import SettingsError, TransportError
-from outbox.operations import drop_group
+from outbox.operations.admin import drop_group
 from tests.outbox.operations.status import GROUP, command, publish_and_persist
 from tests.support.relay_harness import TOPIC, RelayHarness
 

@@ -9,8 +9,8 @@ from types import SimpleNamespace
 import pytest
 
 from outbox import extension
+from outbox.diagnostics.monitoring import status
 from outbox.errors import SettingsError
-from outbox.operations import status
 from outbox.settings import DashboardSettings
 
 

@@ -11,9 +11,9 @@ from itertools import combinations_with_replacement
 
 import pytest
 
+from outbox.diagnostics.connections import opened
 from outbox.embedded import ValkeyServer
 from outbox.errors import OtherOutbox, SettingsError, TooLarge
-from outbox.operations import opened
 from outbox.operations.replay import EVENTS_PER_SECOND, Selection, replay, survey
 from outbox.store import Store
 from outbox.transport import replay_stream

@@ -18,9 +18,9 @@ from typing import Any
 
 import pytest
 
+from outbox.diagnostics.connections import opened
 from outbox.embedded import ValkeyServer
 from outbox.errors import TransportError
-from outbox.operations import opened
 from outbox.operations.replay import Selection, Step, replay
 from outbox.transport import Marker, Part, StreamTransport, replay_stream
 from tests.outbox.operations.stops import ShortWaits
@@ -154,7 +154,7 @@ def test_signal_stops_the_replay_and_the_printed_command_resumes_it(
 #: Replays at most 20 steps, so that events remain however late it is killed.
 KILLED = """
 import itertools, signal, sys
-from outbox.operations import opened
+from outbox.diagnostics.connections import opened
 from outbox.operations.replay import Selection, replay
 from outbox.settings import RelaySettings
 settings = RelaySettings(batch_bytes=1024)

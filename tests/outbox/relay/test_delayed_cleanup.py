@@ -11,7 +11,7 @@ import pytest
 
 from consumer.cli import app
 from consumer.operations.reconcile import reconcile
-from outbox import operations
+from outbox.diagnostics import monitoring
 from outbox.diagnostics.judge.problems import problems
 from outbox.doctor.relay import examine
 from outbox.store import Store
@@ -61,7 +61,7 @@ class TopicBacklogs(BackfillHarness):
         return existing_partitions(self.db, "public", "outbox")
 
     def problems(self, code: str = "cleanup-delayed") -> list[str]:
-        found = problems(operations.detailed_overview(self.settings()))
+        found = problems(monitoring.detailed_overview(self.settings()))
         return [each.what for each in found if each.code == code]
 
 

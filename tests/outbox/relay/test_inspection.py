@@ -8,8 +8,8 @@ from typing import Any
 
 import pytest
 
+from outbox.diagnostics.connections import opened
 from outbox.errors import TransportUnavailable
-from outbox.operations import opened
 from outbox.operations.replay import Selection, replay
 from outbox.relay import Counts
 from tests.outbox.relay.groups import GROUP, ManualGroup, acked, eager_relay

@@ -13,7 +13,7 @@ from urllib.parse import urlsplit
 import pytest
 
 from consumer.operations.reconcile import Report, reconcile
-from outbox import operations
+from outbox.diagnostics import monitoring
 from outbox.diagnostics.judge.problems import problems
 from outbox.doctor.relay import examine
 from outbox.relay import Relay
@@ -166,7 +166,7 @@ def test_an_emptied_outbox_publishes_again_after_a_flush(site: AgingOutbox, capl
     site.start_worker(handlers())
     site.run_until(lambda: site.router.has_group("ledger", TOPIC) and not site.gaps())
     assert site.partitions() == partitions
-    assert problems(operations.detailed_overview(site.settings())) == []
+    assert problems(monitoring.detailed_overview(site.settings())) == []
     findings = {each.code: each.level for each in examine(site.settings(partition_rows=ROWS))}
     assert findings["partitions-ahead"] == findings["groups"] == findings["topic-unread"] == "ok"
 

@@ -8,10 +8,11 @@ import pytest
 
 from consumer.cli import app
 from consumer.ledger.gaps import Cause
-from outbox import operations
 from outbox.cli.status_text import status_lines
+from outbox.diagnostics import monitoring
 from outbox.diagnostics.judge.problems import problems
 from outbox.errors import TransportUnavailable
+from outbox.operations import admin
 from outbox.transport.reports import REPORTS_KEY, ConsumerReports
 from tests.support import cached_cli
 from tests.support.backfill import BackfillHarness, handlers
@@ -56,7 +57,7 @@ def flush(site: BackfillHarness) -> None:
 
 
 def cleanup_problems(site: BackfillHarness) -> list[tuple[str, str]]:
-    found = problems(operations.detailed_overview(site.settings()))
+    found = problems(monitoring.detailed_overview(site.settings()))
     return [(each.level, each.do) for each in found if each.code == "cleanup-delayed"]
 
 
@@ -104,14 +105,14 @@ def test_status_names_an_abandoned_gap_and_its_remedies(site: BackfillHarness, r
     abandon_gap(site, "unverified")
     assert retained(site) == 12
     assert cleanup_problems(site) == [], "a brief check is routine"
-    lines = status_lines(operations.detailed_overview(site.settings()))
+    lines = status_lines(monitoring.detailed_overview(site.settings()))
     assert any("retention waits for the backfill of ledger" in line for line in lines)
     site.db.execute("UPDATE public.outbox_group SET backfill_since = backfill_since - interval '1 hour'")
     [(level, do)] = cleanup_problems(site)
     assert level == "warning"
     assert "outbox drop-group ledger" in do
     if remedy == "drop-group":
-        operations.drop_group(site.settings(), "ledger", force=True)
+        admin.drop_group(site.settings(), "ledger", force=True)
     else:
         if remedy == "dismiss after a flush":
             flush(site)

@@ -2,9 +2,10 @@
 
 import pytest
 
-from outbox import operations
+from outbox.diagnostics import monitoring
 from outbox.doctor import examine
 from outbox.errors import RelayRefused, SettingsError, TransportUnavailable
+from outbox.operations import admin
 from outbox.relay import Relay
 from outbox.store.names import NameQueries
 from outbox.transport import MemoryTransport
@@ -39,7 +40,7 @@ def test_changed_name_is_refused_and_an_unset_one_is_the_stored_one(shards):
     with pytest.raises(SettingsError, match=r"OUTBOX_NAME is 'us', but .* is named 'eu'"):
         shard.resume(name="us")
     with pytest.raises(SettingsError, match="is named 'eu'"):
-        operations.status(shard.settings(name="us"))
+        monitoring.status(shard.settings(name="us"))
     shard.resume(name=None)
     assert (shard.ids(NAMED), shard.ids(TOPIC)) == (ids, [])
 
@@ -65,7 +66,7 @@ def test_new_epoch_gives_the_name_to_a_replacement(shards):
     shards.settle(worker)
     old.stop()
     shards.publish(new)
-    operations.new_epoch(new.settings(name="eu"))
+    admin.new_epoch(new.settings(name="eu"))
     new.resume(name="eu")
     with pytest.raises(SettingsError, match="already named"):
         old.resume()
@@ -130,7 +131,7 @@ def test_dropped_group_is_not_declared_again(shards):
     shards.publish(shard)
     (missing,) = (each for each in examine(shard.settings()) if each.code == "group-missing")
     assert missing.do.startswith("If `outbox status` reports consumer-outdated, upgrade")
-    assert operations.drop_group(shard.settings(), "ledger", force=True) == [TOPIC]
+    assert admin.drop_group(shard.settings(), "ledger", force=True) == [TOPIC]
     shard.stop()
     shard.resume()
     assert shard.one("SELECT count(*) FROM outbox_group") == 0

@@ -11,7 +11,8 @@ import pytest
 from consumer import Consumer
 from consumer.settings import ConsumerSettings
 from consumer.worker import Worker
-from outbox.operations import drop_group, status
+from outbox.diagnostics.monitoring import status
+from outbox.operations.admin import drop_group
 from outbox.relay import Counts
 from outbox.store import Group, Store
 from outbox.store.groups import GroupQueries

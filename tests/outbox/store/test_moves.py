@@ -13,8 +13,9 @@ from typing import Any
 import psycopg
 import pytest
 
-from outbox import doctor, operations
+from outbox import doctor
 from outbox.cli import app
+from outbox.diagnostics import monitoring
 from outbox.embedded import PostgresServer
 from outbox.errors import AlreadySealed, StaleRelay
 from outbox.postgres import schema as schemas
@@ -360,7 +361,7 @@ def test_status_and_doctor_report_the_move_until_adoption(move: Move) -> None:
 
     def report() -> tuple[int, bool, bool]:
         return (
-            operations.status(new.settings()).unpublished,
+            monitoring.status(new.settings()).unpublished,
             "was moved" in cached_cli.invoke(app, ["status"], env=environment).output,
             any("was moved" in finding.what for finding in doctor.examine(new.settings())),
         )

@@ -16,7 +16,8 @@ from typer.testing import CliRunner
 from consumer import Consumer, Envelope, Order
 from consumer.cli import gaps
 from consumer.settings import ConsumerSettings
-from outbox import Event, Job, operations, record
+from outbox import Event, Job, record
+from outbox.diagnostics import monitoring
 from outbox.diagnostics.judge.problems import problems
 from outbox.settings import RelaySettings
 from outbox.transport import streams_of
@@ -178,7 +179,7 @@ class Deployment:
 
     def problems(self) -> list[tuple[str, str]]:
         """Return the code and text of each problem in `outbox status`."""
-        overview = operations.detailed_overview(self._relay_settings(), redis_seconds=30)
+        overview = monitoring.detailed_overview(self._relay_settings(), redis_seconds=30)
         return [(found.code, found.what) for found in problems(overview)]
 
     # --- results

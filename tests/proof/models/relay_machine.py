@@ -14,7 +14,7 @@ from outbox import Event as Recorded
 from outbox import record, scheduler
 from outbox.envelope import ROW
 from outbox.errors import StaleRelay
-from outbox.operations import new_epoch
+from outbox.operations.admin import new_epoch
 from outbox.postgres import partitions
 from outbox.relay import context, inspection, loop, publisher
 from outbox.relay.recovery import catch_up, succession

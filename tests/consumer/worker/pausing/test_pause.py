@@ -21,7 +21,7 @@ from consumer.worker import Worker
 from consumer.worker.running import serial
 from outbox import Event, Job, record
 from outbox.diagnostics.judge.problems import Thresholds, problems
-from outbox.operations import overview
+from outbox.diagnostics.monitoring import overview
 from outbox.relay import Relay
 from outbox.settings import RelaySettings
 from outbox.telemetry import OperatorPause

@@ -10,8 +10,9 @@ from consumer.ledger.gaps import Gaps
 from consumer.worker.restores.checkpoints import Checkpointer
 from outbox.cli import app
 from outbox.diagnostics.judge.problems import problems
+from outbox.diagnostics.monitoring import detailed_overview
 from outbox.errors import DatabaseUnavailable, SettingsError
-from outbox.operations import detailed_overview, drop_group
+from outbox.operations.admin import drop_group
 from outbox.relay.retention import purge_expired
 from outbox.store import Expiry, Store
 from tests.outbox.operations.status import command as outbox_command

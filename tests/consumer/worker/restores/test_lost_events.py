@@ -20,7 +20,7 @@ from consumer.operations.lost_versions import repair_lost_version
 from consumer.operations.reconcile import reconcile
 from consumer.settings import ConsumerSettings
 from consumer.worker import Worker
-from outbox import operations
+from outbox.diagnostics import monitoring
 from outbox.diagnostics.judge.consumer_problems import consumer_problems
 from outbox.errors import AccessDenied, DatabaseUnavailable, NodeUnavailable, SettingsError, TransportUnavailable
 from outbox.scheduler import QUIET_SECONDS
@@ -109,7 +109,7 @@ class Failover:
         return self.own.db.execute("SELECT event_id::text, reason FROM dead_letters ORDER BY id").fetchall()
 
     def problems(self):
-        report = operations.status(self.outbox.settings()).consumers[0]
+        report = monitoring.status(self.outbox.settings()).consumers[0]
         return [(each.level, each.code, each.what) for each in consumer_problems(report)]
 
     def reconcile(self):

@@ -16,9 +16,9 @@ from consumer.operations.doctor import examine
 from consumer.processing.processor import Processor
 from consumer.settings import ConsumerSettings
 from outbox.diagnostics.judge.problems import problems
+from outbox.diagnostics.monitoring import detailed_overview
 from outbox.doctor import Finding, dangerous
 from outbox.errors import DatabaseUnavailable
-from outbox.operations import detailed_overview
 from tests.support import cached_cli, loop_clock
 from tests.support.clocks import age_consumer_tables
 from tests.support.outbox_findings import redis_client, single

@@ -11,8 +11,8 @@ from concurrent.futures import ThreadPoolExecutor
 import psycopg
 import pytest
 
-from outbox import operations
 from outbox.errors import StaleRelay, TransportError, TransportUnavailable
+from outbox.operations import admin
 from outbox.postgres import schema as schemas
 from outbox.relay import Counts, Relay
 from outbox.relay.loop import is_retryable
@@ -205,7 +205,7 @@ def test_stream_of_another_outbox_is_untouched_until_new_epoch(
         assert drain(first).published == 2
         assert harness.ids() == harness.outbox()
         # The operator transfers ownership.
-        operations.new_epoch(other.settings())
+        admin.new_epoch(other.settings())
         run_steps(second, 3)
         assert harness.ids() == harness.outbox() + other.outbox()
         harness.write()

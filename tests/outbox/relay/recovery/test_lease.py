@@ -10,9 +10,11 @@ from typing import Any
 import psycopg
 import pytest
 
-from outbox import Job, doctor, operations, record
+from outbox import Job, doctor, record
+from outbox.diagnostics import monitoring
 from outbox.embedded import ValkeyServer
 from outbox.errors import RelayRefused, StaleRelay
+from outbox.operations.admin import new_epoch
 from outbox.relay import Relay
 from outbox.relay.recovery import succession
 from outbox.telemetry import Measurement, RoundFailed
@@ -101,7 +103,7 @@ def test_copy_writes_nothing_and_idle_production_continues(
 @pytest.mark.long
 def test_status_and_doctor_report_only_the_copy(harness: RelayHarness, copy: RelayHarness) -> None:
     for database, refused in ((harness, False), (copy, True)):
-        assert bool(operations.status(database.settings()).stale) == refused
+        assert bool(monitoring.status(database.settings()).stale) == refused
         assert ("stale-relay" in {found.code for found in doctor.examine(database.settings())}) == refused
 
 
@@ -185,7 +187,7 @@ def test_displaced_production_reports_it_until_new_epoch(
     harness.write(3)
     refuse(production)
     assert [(found.reason, found.permanent) for found in records(caplog, "relay_refused")] == [("displaced", True)]
-    operations.new_epoch(harness.settings())
+    new_epoch(harness.settings())
     drain(production)
     refuse(staging)
     assert set(harness.ids()) == {*harness.outbox(), *foreign}
@@ -197,7 +199,7 @@ def test_displaced_production_reports_it_until_new_epoch(
 def test_database_in_an_older_epoch_does_not_take_an_expired_lease(
     harness: RelayHarness, copy: RelayHarness, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    operations.new_epoch(harness.settings())
+    new_epoch(harness.settings())
     drain(harness.relay())
     expire_immediately(monkeypatch)
     with pytest.raises(StaleRelay):

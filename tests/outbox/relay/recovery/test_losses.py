@@ -11,8 +11,8 @@ from typing import Any
 import pytest
 
 from consumer import Consumer
-from outbox import operations
 from outbox.cli.status_text import status_lines
+from outbox.diagnostics import monitoring
 from outbox.diagnostics.judge import losses as loss_rules
 from outbox.diagnostics.judge.problems import problems
 from outbox.diagnostics.models import RedisLoss
@@ -21,6 +21,7 @@ from outbox.diagnostics.read.redis import read_losses
 from outbox.embedded import ValkeyServer
 from outbox.errors import TransportUnavailable
 from outbox.metrics import Metrics
+from outbox.operations import admin
 from outbox.postgres.schema import Branch
 from outbox.relay import Relay
 from outbox.transport import Marker, Part, Router
@@ -84,7 +85,7 @@ def warnings(caplog: pytest.LogCaptureFixture) -> int:
 
 
 def loss_of(harness: RelayHarness, **options: Any) -> RedisLoss:
-    [loss] = operations.status(harness.settings(**options)).redis_losses
+    [loss] = monitoring.status(harness.settings(**options)).redis_losses
     return loss
 
 
@@ -94,7 +95,7 @@ def levels(harness: RelayHarness) -> list[str]:
 
 def assert_quiet(harness: RelayHarness, caplog: pytest.LogCaptureFixture, **options: Any) -> None:
     assert warnings(caplog) == 0
-    status = operations.status(harness.settings(**options))
+    status = monitoring.status(harness.settings(**options))
     assert (status.redis_losses, status.redis_error) == ([], None)
 
 
@@ -411,7 +412,7 @@ def test_unwritable_record_does_not_hinder_publishing(harness: RelayHarness, cap
     harness.redis.set(harness.prefix + REPORTS_KEY, "wrong type")
     run(relay)
     assert harness.ids() == harness.outbox()
-    assert operations.status(harness.settings()).redis_error is None
+    assert monitoring.status(harness.settings()).redis_error is None
     harness.redis.delete(harness.prefix + REPORTS_KEY)
     relay._inspector._catch_up._losses._backoff.trigger()
     run(relay)
@@ -487,7 +488,7 @@ def test_new_epoch_that_moves_the_marker_back_is_quiet(
     group.take()
     run(first)
     run(second)
-    operations.new_epoch(harness.settings())
+    admin.new_epoch(harness.settings())
     start_recovery(harness, harness.relay())
     marker = router.markers([TOPIC])[TOPIC]
     assert isinstance(marker, Marker)

@@ -7,7 +7,6 @@ from contextlib import ExitStack
 import pytest
 from sqlalchemy import make_url
 
-from outbox import operations
 from outbox.embedded import PostgresServer
 from outbox.errors import SettingsError
 from outbox.operations import admin
@@ -73,7 +72,7 @@ def test_relay_stops_until_one_new_epoch_takes_over_every_stream(harness, new_ou
     with pytest.raises(SettingsError, match=r"outbox new-epoch$"):
         run_relay(outbox)
     assert stream_state(harness) == before
-    operations.new_epoch(outbox.settings())
+    admin.new_epoch(outbox.settings())
     assert_publishes(outbox)
 
 
@@ -97,7 +96,7 @@ def test_stopped_outbox_on_the_same_server_keeps_its_streams(harness, new_outbox
     assert admin.inherit_streams(settings, is_embedded=True) == []
     with pytest.raises(SettingsError, match=r"OUTBOX_KEY_PREFIX$"):
         admin.inherit_streams(settings, [TOPIC], is_embedded=True)
-    operations.new_epoch(settings)
+    admin.new_epoch(settings)
     assert stream_state(harness) == before
 
 
@@ -125,5 +124,5 @@ def test_silent_namesake_on_another_server_needs_the_command(harness, namesake, 
     if is_embedded:
         admin.inherit_streams(namesake.settings(), is_embedded=True)
     else:
-        operations.new_epoch(namesake.settings())
+        admin.new_epoch(namesake.settings())
     assert_publishes(namesake)

@@ -6,9 +6,9 @@ from unittest import mock
 
 import pytest
 
-from outbox import operations
 from outbox.doctor.relay import examine
 from outbox.errors import RelayRefused
+from outbox.operations import admin
 from outbox.store import Store
 from outbox.transport import Router, streams_of
 from outbox.transport.redis.snapshots import SnapshotRequest
@@ -71,7 +71,7 @@ def test_second_outbox_is_refused_until_it_is_chosen(production, staging, transp
     production.run_for(1)
     assert not transport.backfills.requests(["products"])
 
-    operations.new_epoch(relay._context.settings)
+    admin.new_epoch(relay._context.settings)
     staging.run_for(16)
     assert _described(transport) == {"": ["name"]}
     assert not relay._failures.codes
