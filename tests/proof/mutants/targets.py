@@ -20,7 +20,7 @@ _SOURCES = {
     ),
     "outbox/relay/recovery/{}.py": "catch_up lost_events lease succession backfill backfill_range replay_writer",
     "outbox/store/{}.py": (
-        "windows batches epochs events groups inserts moves partitions pauses retention statements status leases"
+        "windows batches epochs events groups moves partitions pauses retention statements status leases"
     ),
     "outbox/{}.py": "inserts",
     "consumer/ledger/{}.py": (
