@@ -38,7 +38,7 @@ _ALWAYS = "SELECT 1"
 
 @dataclass(frozen=True, slots=True)
 class Gap:
-    """A row of ``consumer_gaps``; see `consumer.tables`.
+    """A row of ``consumer_gaps``; see ``migrations/consumer/schema.sql``.
 
     Attributes:
         idle_seconds: Time since the backfill advanced. None if no relay is known to publish to the stream.

@@ -242,7 +242,7 @@ INTERNAL_COLUMNS = {
 
 
 def tables(module: Any) -> Iterator[str]:
-    """Render tables and columns from ``info={"doc": …}`` and ``doc=…`` in the metadata."""
+    """Render tables and columns from the metadata, which has the comments of the schema files."""
     found = module.metadata().tables.values()
     for table in (each for each in found if each.name in QUERIED_TABLES):
         yield f"\n### {table.name}\n\n{_markdown(table.info['doc'])}"

@@ -1,23 +1,18 @@
 -- The consumer's schema, as `consumer migrate` builds it in an empty database.
 --
--- This file is for reading: install and upgrade with the migrations. A test keeps it equal to their result, and
--- CONTRIBUTING.md explains how to change it.
+-- Do not run this file: install and upgrade with the migrations. A test keeps it equal to their result, and
+-- CONTRIBUTING.md explains how to change it. consumer.tables.metadata reads its tables and their comments.
 --
--- An event that a consumer has received has one ledger row, whose outcome says where the rest of its state is:
---
---     applied    The handler's effect has committed.
---     stale      It was skipped: a superseded version, or a superseded or expired job.
---     cancelled  The job was cancelled, and never runs.
---     waiting    It has a row in message_failures, and gets another outcome later.
---     dead       It was moved to dead_letters, from which an operator can requeue it.
---
+-- An event that a consumer has received has one ledger row, whose outcome says where the rest of its state is.
 -- Consumers share the tables, and the column consumer separates their rows.
 -- No role is granted a table here; see docs/operations/roles.md.
 
 
 -- The ledger ----------------------------------------------------------------------------------------------------------
 
--- The inbox, or deduplication table.
+-- The ledger: one row per event and consumer, inserted in the same transaction as the effect.
+--
+-- It is also known as an inbox, or deduplication table.
 --
 -- Invariants:
 -- * The row is inserted before the effect, in the same transaction. A second transaction for the event waits for the
@@ -25,9 +20,14 @@
 -- * A transaction with several events inserts their rows in ID order, so overlapping transactions do not deadlock.
 -- * A row is retained while its event can be redelivered. Waiting and cancelled rows are never purged.
 CREATE TABLE processed_messages (
-    consumer     text        NOT NULL,  -- or once: and a scope of first_time; or lost: and the name, for a lost entry
-    event_id     uuid        NOT NULL,
-    outcome      text        NOT NULL DEFAULT 'applied',
+    consumer     text        NOT NULL,  -- the consumer's name; `once:` and a scope of `first_time`; or `lost:` and the
+                                        -- name, for a lost entry
+    event_id     uuid        NOT NULL,  -- the event ID; for `first_time`, derived from the key
+    outcome      text        NOT NULL DEFAULT 'applied',  -- `applied` (the handler's effect has committed), `stale` (a
+                                                          -- superseded version, or a superseded or expired job),
+                                                          -- `waiting` (see `message_failures`; it gets another outcome
+                                                          -- later), `dead` (see `dead_letters`) or `cancelled` (the job
+                                                          -- never runs)
     processed_at timestamptz NOT NULL DEFAULT now(),  -- when the outcome was set
     CONSTRAINT processed_messages_pkey PRIMARY KEY (consumer, event_id),
     -- In a ledger that had rows when it was upgraded, this constraint can be NOT VALID.
@@ -45,13 +45,15 @@ CREATE INDEX processed_messages_time ON processed_messages USING brin (processed
 CREATE TABLE consumer_retention (
     consumer          text        NOT NULL,
     topic             text        NOT NULL,
-    retention_seconds bigint      NOT NULL,
-    outbox_since      timestamptz,  -- recording time of the oldest event in the outbox since begun_at; NULL if unknown
-    before_since      timestamptz,  -- outbox_since of the previous period, which lasted at least a day
+    retention_seconds bigint      NOT NULL,  -- the consumer's configured ledger retention
+    outbox_since      timestamptz,           -- recording time of the oldest event in the outbox since begun_at;
+                                             -- NULL if unknown
+    before_since      timestamptz,           -- outbox_since of the previous period, which lasted at least a day
     begun_at          timestamptz NOT NULL DEFAULT clock_timestamp(),  -- start of the current observation period
     seen_at           timestamptz NOT NULL DEFAULT clock_timestamp(),  -- when the consumer was last active
-    has_on_dead       boolean,      -- whether it has an on_dead callback or runs Django's tasks; NULL if unknown
-    start_time        timestamptz,  -- with start="latest", its first start on the topic, by the Redis clock
+    has_on_dead       boolean,               -- whether it has an on_dead callback or runs Django's tasks;
+                                             -- NULL if unknown
+    start_time        timestamptz,           -- with start="latest", its first start on the topic, by the Redis clock
     CONSTRAINT consumer_retention_pkey PRIMARY KEY (consumer, topic)
 );
 
@@ -62,9 +64,10 @@ CREATE TABLE consumer_outboxes (
     consumer   text    NOT NULL,
     topic      text    NOT NULL,
     outbox     text    NOT NULL,  -- empty for the unnamed outbox
-    lanes      integer NOT NULL,
-    retired    boolean NOT NULL DEFAULT false,
-    joined     boolean NOT NULL DEFAULT false,  -- whether it appeared after the consumer's first start
+    lanes      integer NOT NULL,  -- the topic's lane count in that outbox
+    retired    boolean NOT NULL DEFAULT false,  -- whether it has been retired
+    joined     boolean NOT NULL DEFAULT false,  -- whether it appeared after the consumer's first start, which then
+                                                -- receives all its events
     identities text[],            -- of the outboxes that may own its streams; NULL until a worker has found one
     refused_at timestamptz,       -- when a worker last refused another owner
     CONSTRAINT consumer_outboxes_pkey PRIMARY KEY (consumer, topic, outbox)
@@ -73,7 +76,9 @@ CREATE TABLE consumer_outboxes (
 
 -- Failures ------------------------------------------------------------------------------------------------------------
 
--- Delivered events that are unfinished, for one of these reasons:
+-- Delivered events that are unfinished.
+--
+-- The column reason says why:
 --
 --     failed       It waits for a retry.
 --     no_handler   No handler accepts its type or payload.
@@ -88,8 +93,8 @@ CREATE TABLE consumer_outboxes (
 CREATE TABLE message_failures (
     id              bigint      NOT NULL GENERATED ALWAYS AS IDENTITY,  -- orders rows with the same due time
     consumer        text        NOT NULL,
-    stream          text        NOT NULL,
-    stream_id       text        NOT NULL,
+    stream          text        NOT NULL,  -- the source stream
+    stream_id       text        NOT NULL,  -- the stream entry ID
     topic           text        NOT NULL,
     event_id        uuid,
     type            text,
@@ -101,17 +106,19 @@ CREATE TABLE message_failures (
     tries           integer     NOT NULL DEFAULT 0,
     starts          integer     NOT NULL DEFAULT 0,
     lease           uuid,
-    next_attempt_at timestamptz DEFAULT clock_timestamp(),  -- NULL while its key is blocked
+    next_attempt_at timestamptz DEFAULT clock_timestamp(),  -- when it is due; NULL while its key is blocked
     give_up_at      timestamptz,           -- when a parked event is dead-lettered
     past_gap        boolean     NOT NULL DEFAULT false,
-    error_class     text,
-    error           text,
-    first_failed_at timestamptz NOT NULL DEFAULT clock_timestamp(),
-    last_failed_at  timestamptz NOT NULL DEFAULT clock_timestamp(),
-    causes          text[],
-    traceback       text,
+    error_class     text,                  -- the last exception's class
+    error           text,                  -- the last error, with its location in the handler
+    first_failed_at timestamptz NOT NULL DEFAULT clock_timestamp(),  -- time of the first failure
+    last_failed_at  timestamptz NOT NULL DEFAULT clock_timestamp(),  -- time of the last failure
+    causes          text[],                -- the exceptions that led to error, outermost first, or the payload types
+                                           -- that rejected it
+    traceback       text,                  -- the traceback of error and its causes
     dead_letter     text,                  -- a dead letter that awaits the on_dead callback, as JSON
-    priority        text        NOT NULL DEFAULT 'normal',
+    priority        text        NOT NULL DEFAULT 'normal',  -- a job's priority: high, normal or low; normal for an
+                                                            -- event
     CONSTRAINT message_failures_pkey PRIMARY KEY (id),
     CONSTRAINT message_failures_event UNIQUE (consumer, event_id)
 );
@@ -152,32 +159,33 @@ CREATE INDEX message_failures_lease ON message_failures
 CREATE INDEX message_failures_key ON message_failures (hashtextextended(key, 0))
     WHERE hashtextextended(key, 0) IS NOT NULL AND reason <> 'key_blocked';
 
--- Events that get no further attempt, with the data needed to inspect and requeue them.
+-- Events that get no further attempt, with the data needed to inspect and requeue them; see
+-- docs/operations/dead-letters.md.
 --
 -- Invariants:
 -- * A dead letter is written together with the event's ledger row, so a failed event is never applied as well.
 -- * An undecodable entry has no ledger row. dead_letters_delivery deduplicates it.
 -- * A dead letter never expires before its ledger row.
 CREATE TABLE dead_letters (
-    id              bigint      NOT NULL GENERATED ALWAYS AS IDENTITY,
-    consumer        text        NOT NULL,
-    stream          text        NOT NULL,
-    stream_id       text        NOT NULL,
-    event_id        uuid,       -- NULL for an undecodable entry
-    reason          text        NOT NULL,
-    error           text        NOT NULL,
+    id              bigint      NOT NULL GENERATED ALWAYS AS IDENTITY,  -- its number, for `consumer dead`
+    consumer        text        NOT NULL,  -- the consumer
+    stream          text        NOT NULL,  -- the source stream
+    stream_id       text        NOT NULL,  -- the stream entry ID
+    event_id        uuid,                  -- the event ID; NULL for an undecodable entry
+    reason          text        NOT NULL,  -- the reason code
+    error           text        NOT NULL,  -- the error message, with the code location of a handler's exception
     fields          bytea[]     NOT NULL,
-    attempts        integer     NOT NULL DEFAULT 1,
-    created_at      timestamptz NOT NULL DEFAULT now(),
-    topic           text,
-    type            text,
-    key             text,
-    version         bigint,
-    error_class     text,
-    first_failed_at timestamptz NOT NULL DEFAULT now(),
+    attempts        integer     NOT NULL DEFAULT 1,  -- the number of attempts
+    created_at      timestamptz NOT NULL DEFAULT now(),  -- when it was dead-lettered
+    topic           text,                  -- the event's topic
+    type            text,                  -- the event's type
+    key             text,                  -- the event's key
+    version         bigint,                -- the event's version
+    error_class     text,                  -- the exception's class
+    first_failed_at timestamptz NOT NULL DEFAULT now(),  -- time of the first failure
     cut             boolean     NOT NULL DEFAULT false,
-    causes          text[],     -- the exceptions that led to error, outermost first
-    traceback       text,
+    causes          text[],                -- the exceptions that led to `error`, outermost first
+    traceback       text,                  -- the traceback of `error` and its causes
     CONSTRAINT dead_letters_pkey PRIMARY KEY (id)
 );
 
@@ -192,18 +200,18 @@ CREATE INDEX dead_letters_key ON dead_letters (hashtextextended(key, 0));
 
 -- Requeued and discarded dead letters, without payloads. They are retained as long as ledger rows.
 CREATE TABLE failure_history (
-    id          bigint      NOT NULL GENERATED ALWAYS AS IDENTITY,
+    id          bigint      NOT NULL GENERATED ALWAYS AS IDENTITY,  -- distinguishes rows with the same time
     consumer    text        NOT NULL,
     event_id    uuid,                  -- NULL for an undecodable entry
     topic       text        NOT NULL,
     key         text,
-    reason      text        NOT NULL,
-    attempts    integer     NOT NULL,
-    error_class text,
-    error       text,                  -- NULL for a discard
+    reason      text        NOT NULL,  -- the reason code
+    attempts    integer     NOT NULL,  -- the number of attempts
+    error_class text,                  -- the exception's class
+    error       text,                  -- the error message; NULL for a discard
     failed_at   timestamptz NOT NULL,  -- when it was dead-lettered
     action      text        NOT NULL,  -- requeued or discarded
-    acted_at    timestamptz NOT NULL DEFAULT now(),
+    acted_at    timestamptz NOT NULL DEFAULT now(),  -- time of the action
     CONSTRAINT failure_history_pkey PRIMARY KEY (acted_at, id)
 );
 
@@ -214,16 +222,16 @@ CREATE INDEX failure_history_key ON failure_history (hashtextextended(key, 0));
 -- The consumers that an operator has paused with `consumer pause`.
 CREATE TABLE consumer_pauses (
     consumer  text        NOT NULL,
-    paused_at timestamptz NOT NULL DEFAULT clock_timestamp(),
-    paused_by text,
-    reason    text,
+    paused_at timestamptz NOT NULL DEFAULT clock_timestamp(),  -- when it was paused
+    paused_by text,  -- who paused it
+    reason    text,  -- why, if the operator said so
     CONSTRAINT consumer_pauses_pkey PRIMARY KEY (consumer)
 );
 
 
 -- Order ---------------------------------------------------------------------------------------------------------------
 
--- The highest applied version of each key, for Order.LATEST and Order.NEXT.
+-- The highest applied version of each key, for handlers with `Order.LATEST` or `Order.NEXT`.
 --
 -- Invariants:
 -- * A version is locked before the handler runs, and advanced in the same transaction as the effect.
@@ -232,20 +240,21 @@ CREATE TABLE consumer_pauses (
 -- * The columns that describe an event count only while event_version equals version. Earlier releases and operators
 --   change version alone.
 CREATE TABLE entity_versions (
-    consumer      text        NOT NULL,
-    topic         text        NOT NULL,
-    type          text        NOT NULL,  -- * for the version of across_types; empty for Order.NEXT
-    key           text        NOT NULL,
-    version       bigint,                -- NULL if none has been applied
-    updated_at    timestamptz NOT NULL DEFAULT now(),
-    event_id      uuid,                  -- the event that set version
-    event_version bigint,
-    recorded_at   timestamptz,           -- by its producer's clock
-    stream_id     text,
-    first_version bigint,                -- for Order.NEXT, the version since which all were applied or skipped
-    skipped       int8multirange,        -- for Order.NEXT, the versions that an operator skipped
+    consumer      text        NOT NULL,  -- the consumer
+    topic         text        NOT NULL,  -- the topic
+    type          text        NOT NULL,  -- the event type; `*` for the version of `across_types`; empty for
+                                         -- `Order.NEXT`
+    key           text        NOT NULL,  -- the key
+    version       bigint,                -- the highest applied version; NULL if none has been applied
+    updated_at    timestamptz NOT NULL DEFAULT now(),  -- when the row last changed
+    event_id      uuid,                  -- the event that set `version`, provided that `event_version` equals it
+    event_version bigint,                -- that event's version
+    recorded_at   timestamptz,           -- when that event was recorded, by its producer's clock
+    stream_id     text,                  -- that event's stream entry ID
+    first_version bigint,                -- for `Order.NEXT`, the version since which all were applied or `skipped`
+    skipped       int8multirange,        -- for `Order.NEXT`, the versions that an operator skipped
     reused_at     timestamptz,           -- when a reuse that left no dead letter was recorded; a later event clears it
-    reused_version bigint,               -- the version of the event that was recorded at reused_at
+    reused_version bigint,               -- the version of the event that was recorded at `reused_at`
     CONSTRAINT entity_versions_pkey PRIMARY KEY (consumer, topic, type, key)
 );
 
@@ -262,7 +271,7 @@ CREATE TABLE consumer_key_backlog (
     consumer text   NOT NULL,
     topic    text   NOT NULL,
     key      text   NOT NULL,
-    position bigint NOT NULL GENERATED ALWAYS AS IDENTITY,
+    position bigint NOT NULL GENERATED ALWAYS AS IDENTITY,  -- orders the events of a key
     event_id uuid   NOT NULL,  -- an event in message_failures or dead_letters
     CONSTRAINT consumer_key_backlog_pkey PRIMARY KEY (consumer, topic, key, position),
     CONSTRAINT consumer_key_backlog_event UNIQUE (event_id, consumer)
@@ -274,14 +283,16 @@ CREATE TABLE consumer_workers (
     token      uuid        NOT NULL,  -- identifies one run of a worker
     name       text        NOT NULL,  -- its name in the consumer group
     lanes      text[]      NOT NULL,  -- the streams that it can own
-    expires_at timestamptz NOT NULL,  -- by PostgreSQL's clock
+    expires_at timestamptz NOT NULL,  -- when its lease ends unless it is renewed, by PostgreSQL's clock
     CONSTRAINT consumer_workers_pkey PRIMARY KEY (consumer, token)
 ) WITH (fillfactor = 50);
 
+-- The worker that reads each lane, for consumers with Order.KEY handlers.
+--
 -- Invariant: a lane has at most one owner, and is free once the owner's lease has expired or is deleted.
 CREATE TABLE consumer_lanes (
     consumer text NOT NULL,
-    stream   text NOT NULL,
+    stream   text NOT NULL,  -- the lane's stream
     owner    uuid NOT NULL,  -- a token in consumer_workers
     CONSTRAINT consumer_lanes_pkey PRIMARY KEY (consumer, stream)
 );
@@ -297,11 +308,11 @@ CREATE TABLE consumer_lanes (
 -- * A missing row is harmless: the copy is then filled again.
 CREATE TABLE consumer_copies (
     consumer      text    NOT NULL,
-    topic         text    NOT NULL,
+    topic         text    NOT NULL,  -- the topic of the copy's source
     outbox        text    NOT NULL,  -- empty for the unnamed outbox, and while no outbox is known
     fit           jsonb   NOT NULL,  -- the table, its fields and the relay's description of the source
     complete      text[]  NOT NULL DEFAULT '{}',  -- the columns that need no filling
-    floor         bigint  NOT NULL DEFAULT 0,     -- a snapshot has superseded the events with lower versions
+    floor         bigint  NOT NULL DEFAULT 0,  -- a snapshot has superseded the events with lower versions
     resync        jsonb,             -- the resync in progress
     begun_at      timestamptz,       -- when the latest resync chose its snapshot, or else when the row was inserted
     claimed_until timestamptz,       -- when another process may take it over
@@ -332,7 +343,7 @@ CREATE TABLE consumer_checkpoints (
     consumer       text        NOT NULL,
     writer         uuid        NOT NULL,  -- identifies a sequence of one worker's checkpoints
     seq            bigint      NOT NULL,  -- advanced before each acknowledgement
-    updated_at     timestamptz NOT NULL DEFAULT now(),
+    updated_at     timestamptz NOT NULL DEFAULT now(),  -- when the row last changed
     newest_batches jsonb       NOT NULL DEFAULT '{}',  -- per topic and outbox, the newest batch that it covers
     server         text,                  -- where it was last committed
     CONSTRAINT consumer_checkpoints_pkey PRIMARY KEY (consumer, writer)
@@ -357,24 +368,25 @@ CREATE TABLE consumer_positions (
 
 -- Ranges of a stream that the consumer group will not deliver, and that this database may lack. A pending gap is being
 -- backfilled, a skipped one predates the consumer's first start, and an expired one is beyond the outbox's retention.
+-- See docs/operations/replay.md.
 --
 -- Invariant: every change of a range replaces request, and is conditional on its old value. A reply from the relay
 -- therefore takes effect at most once, and never on a gap that was reopened since.
 CREATE TABLE consumer_gaps (
     consumer       text        NOT NULL,
     stream         text        NOT NULL,
-    state          text        NOT NULL,
-    cause          text        NOT NULL,
-    after          text,         -- the position before the gap; NULL for the beginning
-    through        bigint,       -- the last batch of the gap, once known
+    state          text        NOT NULL,  -- pending (being backfilled), skipped or expired
+    cause          text        NOT NULL,  -- restored, unverified or late
+    after          text,                  -- the position before the gap; NULL for the beginning
+    through        bigint,                -- the last batch of the gap, once known
     remainder      integer     NOT NULL DEFAULT 0,  -- events at the end of that batch that were not skipped
-    request        uuid        NOT NULL DEFAULT gen_random_uuid(),
-    events         bigint,       -- NULL until the relay has counted them
+    request        uuid        NOT NULL DEFAULT gen_random_uuid(),  -- the backfill request
+    events         bigint,                -- events in the range; NULL until the relay has counted them
     sample         uuid[]      NOT NULL DEFAULT '{}',  -- some skipped events, or the missing jobs in the current page
-    retained_since timestamptz,  -- for an expired gap, the recording time of the oldest event in the outbox
-    opened_at      timestamptz NOT NULL DEFAULT now(),
-    progress_at    timestamptz,  -- when the backfill last advanced
-    newest_batch   bigint,       -- the stream's value in newest_batches when the gap was detected
+    retained_since timestamptz,           -- for an expired gap, the recording time of the oldest event in the outbox
+    opened_at      timestamptz NOT NULL DEFAULT now(),  -- when the gap was detected
+    progress_at    timestamptz,           -- when the backfill last advanced
+    newest_batch   bigint,                -- the stream's value in newest_batches when the gap was detected
     CONSTRAINT consumer_gaps_pkey PRIMARY KEY (consumer, stream, state),
     CONSTRAINT consumer_gaps_state CHECK (state IN ('pending', 'skipped', 'expired')),
     CONSTRAINT consumer_gaps_cause CHECK (cause IN ('restored', 'unverified', 'late'))
@@ -391,12 +403,12 @@ CREATE TABLE consumer_gaps (
 -- * A statement inserts at most one job, and only after the previous one has finished, so runs do not overlap.
 CREATE TABLE consumer_schedules (
     consumer      text        NOT NULL,
-    type          text        NOT NULL,
+    type          text        NOT NULL,  -- the job type
     definition    text        NOT NULL,  -- the cron expression and time zone, or the interval; empty if removed
     checked_until timestamptz NOT NULL,  -- ticks up to this time have become jobs or were skipped
     next_tick     timestamptz NOT NULL,  -- the first tick after checked_until
     last_tick     timestamptz,           -- the latest tick that became a job, or when an operator added a run
-    last_job_id   uuid,
+    last_job_id   uuid,                  -- the ID of that job
     topic         text,                  -- of its queue; NULL if unknown
     CONSTRAINT consumer_schedules_pkey PRIMARY KEY (consumer, type)
 );
@@ -412,11 +424,12 @@ CREATE TABLE consumer_unique_calls (
     consumer   text        NOT NULL,
     job_id     uuid        NOT NULL,
     position   bigint      NOT NULL GENERATED ALWAYS AS IDENTITY,  -- orders the calls of a key
-    type       text        NOT NULL,
+    type       text        NOT NULL,  -- the job type
     key        text        NOT NULL,  -- the value of unique
-    run_at     timestamptz,           -- NULL: at once
-    expires_at timestamptz,           -- NULL: never
-    state      text        NOT NULL DEFAULT 'waiting',
+    run_at     timestamptz,           -- when the job is due; NULL for at once
+    expires_at timestamptz,           -- when the job expires; NULL for never
+    state      text        NOT NULL DEFAULT 'waiting',  -- waiting or superseded; a call that starts gets a second row,
+                                                        -- with started
     CONSTRAINT consumer_unique_calls_pkey PRIMARY KEY (consumer, job_id, position),
     CONSTRAINT consumer_unique_calls_state CHECK (state IN ('waiting', 'started', 'superseded'))
 );

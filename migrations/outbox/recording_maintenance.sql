@@ -6,9 +6,9 @@
 -- A migration can change rows without firing a trigger. This table remembers each recording's last shape, so that such
 -- a change is found by comparison. No event depends on it: _outbox_note_shape adds a missing row.
 CREATE TABLE outbox_recordings (
-    topic        text    NOT NULL,
+    topic        text    NOT NULL,                -- the recorded table's topic
     name         text    NOT NULL,                -- the table's
-    shape        jsonb   NOT NULL,                -- see _outbox_shape and _outbox_flag
+    shape        jsonb   NOT NULL,                -- listed columns and partitions; see _outbox_shape and _outbox_flag
     stale        text,                            -- why the events may no longer describe the rows
     is_filled    boolean NOT NULL DEFAULT true,   -- whether every row was recorded with all of today's fields
     is_repairing boolean NOT NULL DEFAULT false,  -- whether `outbox record-rows` has begun since the last such change

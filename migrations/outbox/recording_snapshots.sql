@@ -7,12 +7,12 @@
 -- The table is therefore unlogged: a crash or failover empties it, and a standby cannot read it. It stays logged at a
 -- site whose publication listed it before outbox_0020.
 CREATE UNLOGGED TABLE outbox_snapshots (
-    topic    text        NOT NULL,
+    topic    text        NOT NULL,  -- the recorded table's topic
     floor    bigint      NOT NULL,  -- every change with a lower version is in the snapshot
     position bigint      NOT NULL,  -- the number of entries in the earlier pages
-    entries  integer     NOT NULL,
-    data     bytea       NOT NULL,
-    read_at  timestamptz NOT NULL DEFAULT clock_timestamp(),
+    entries  integer     NOT NULL,  -- the number of entries in the page
+    data     bytea       NOT NULL,  -- the entries
+    read_at  timestamptz NOT NULL DEFAULT clock_timestamp(),  -- when the page was stored or last read
     CONSTRAINT outbox_snapshots_pkey PRIMARY KEY (topic, floor, position)
 );
 

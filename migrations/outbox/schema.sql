@@ -1,7 +1,8 @@
 -- The producer's schema, as `outbox migrate` builds it in an empty database.
 --
--- This file is for reading: install and upgrade with the migrations. A test keeps it equal to their result, and
--- CONTRIBUTING.md explains how to change it. "public" stands for the schema that was migrated.
+-- Do not run this file: install and upgrade with the migrations. A test keeps it equal to their result, and
+-- CONTRIBUTING.md explains how to change it. outbox.tables.metadata reads its tables and their comments.
+-- "public" stands for the schema that was migrated.
 --
 -- Producers insert events into outbox, in their own transactions. The relay seals the committed events into batches,
 -- publishes them to Redis, and tracks each consumer group's progress, which decides what retention may remove.
@@ -11,25 +12,29 @@
 
 -- Events --------------------------------------------------------------------------------------------------------------
 
+-- Recorded events. The table is append-only until retention removes events. SQL producers call the function
+-- `outbox_record`. The view `outbox_events` shows payloads as JSON.
+--
 -- Invariants:
--- * The table is append-only until retention removes events.
 -- * A position is assigned before the commit, so positions do not give commit order. The relay finds new events by xid,
 --   which producers must not set.
 -- * event_id is not unique: a producer's retry repeats it, and consumers deduplicate.
 CREATE TABLE outbox (
-    position     bigint      NOT NULL GENERATED ALWAYS AS IDENTITY,
-    xid          xid8        NOT NULL DEFAULT pg_current_xact_id(),
-    event_id     uuid        NOT NULL,
-    topic        text        NOT NULL,
-    type         text        NOT NULL,
-    key          text,                  -- events with the same key are published in commit order
-    version      bigint,                -- the entity's version after the change
+    position     bigint      NOT NULL GENERATED ALWAYS AS IDENTITY,  -- sequence number; assigned before commit, so it
+                                                                     -- does not give commit order
+    xid          xid8        NOT NULL DEFAULT pg_current_xact_id(),  -- ID of the recording transaction, which
+                                                                     -- determines the event's window
+    event_id     uuid        NOT NULL,  -- assigned once by the producer and reused on retries
+    topic        text        NOT NULL,  -- destination topic
+    type         text        NOT NULL,  -- event type
+    key          text,                  -- entity key; events with the same key are published in commit order
+    version      bigint,                -- entity version after the change
     data         bytea       NOT NULL,  -- the payload, as the producer encoded it
-    content_type text,                  -- NULL: application/json
+    content_type text,                  -- payload media type; NULL: `application/json`
     "time"       timestamptz,           -- time of occurrence; NULL: the timestamp in the ID
-    source       text,
-    headers      jsonb,
-    created_at   timestamptz NOT NULL DEFAULT clock_timestamp(),
+    source       text,                  -- producer identifier (CloudEvents)
+    headers      jsonb,                 -- JSON object with string values
+    created_at   timestamptz NOT NULL DEFAULT clock_timestamp(),  -- insertion time
     CONSTRAINT outbox_pkey PRIMARY KEY (position)
 ) PARTITION BY RANGE (position);
 
@@ -123,8 +128,8 @@ CREATE TABLE outbox_delayed (
     "time"       timestamptz,
     source       text,
     headers      jsonb,
-    created_at   timestamptz NOT NULL,  -- of the outbox row
-    due_at       timestamptz NOT NULL,
+    created_at   timestamptz NOT NULL,  -- insertion time of the outbox row
+    due_at       timestamptz NOT NULL,  -- the job's scheduled time
     CONSTRAINT outbox_delayed_pkey PRIMARY KEY (topic, event_id)
 );
 
@@ -140,17 +145,19 @@ CREATE INDEX outbox_delayed_due ON outbox_delayed (topic, due_at);
 -- * seq has no gaps. The primary key elects the relay: if two seal the same number, one fails.
 -- * A batch and its rows in outbox_stream are inserted by one statement.
 CREATE TABLE outbox_batch (
-    seq       bigint      NOT NULL,
-    token     uuid        NOT NULL DEFAULT gen_random_uuid(),  -- a restored database may reuse a seq
-    epoch     integer     NOT NULL,
-    prev      pg_snapshot NOT NULL,
-    snap      pg_snapshot NOT NULL,
-    after     bigint      NOT NULL,
-    last      bigint      NOT NULL,
+    seq       bigint      NOT NULL,  -- batch number; two relays cannot seal the same number
+    token     uuid        NOT NULL DEFAULT gen_random_uuid(),  -- distinguishes batches that reuse a number after a
+                                                               -- failover or restore
+    epoch     integer     NOT NULL,  -- the epoch it was sealed in
+    prev      pg_snapshot NOT NULL,  -- snapshot at the start of the window
+    snap      pg_snapshot NOT NULL,  -- snapshot at the end of the window
+    after     bigint      NOT NULL,  -- lower position bound, exclusive
+    last      bigint      NOT NULL,  -- upper position bound, inclusive
     done      boolean     NOT NULL,  -- whether this is the last batch between these snapshots
-    events    integer     NOT NULL,
-    sealed_at timestamptz NOT NULL DEFAULT clock_timestamp(),
-    sealed_by xid8,                  -- differs from the row's xmin after a move to another cluster
+    events    integer     NOT NULL,  -- number of events
+    sealed_at timestamptz NOT NULL DEFAULT clock_timestamp(),  -- time of sealing
+    sealed_by xid8,                  -- the sealing transaction, which differs from the row's xmin after a move to
+                                     -- another cluster; NULL: sealed before outbox_0007
     CONSTRAINT outbox_batch_pkey PRIMARY KEY (seq),
     CONSTRAINT outbox_batch_not_empty CHECK (events > 0),
     CONSTRAINT outbox_batch_positions CHECK (last > after)
@@ -159,9 +166,9 @@ CREATE TABLE outbox_batch (
 -- The batches that contain events for each stream.
 CREATE TABLE outbox_stream (
     stream text    NOT NULL,  -- without OUTBOX_KEY_PREFIX
-    seq    bigint  NOT NULL,
+    seq    bigint  NOT NULL,  -- batch number
     lanes  integer NOT NULL,  -- the topic's lane count at the time of sealing
-    events integer NOT NULL,
+    events integer NOT NULL,  -- how many of the batch's events are in this stream
     CONSTRAINT outbox_stream_pkey PRIMARY KEY (stream, seq),
     CONSTRAINT outbox_stream_lanes CHECK (lanes > 0),
     CONSTRAINT outbox_stream_not_empty CHECK (events > 0)
@@ -171,11 +178,11 @@ CREATE TABLE outbox_stream (
 -- drop. Invariant: acked never decreases.
 CREATE TABLE outbox_group (
     stream         text        NOT NULL,
-    name           text        NOT NULL,            -- the consumer's name
+    name           text        NOT NULL,  -- the consumer's name
     acked          bigint      NOT NULL DEFAULT 0,  -- the group has acknowledged the stream up to this batch
-    acked_at       timestamptz NOT NULL DEFAULT clock_timestamp(),
+    acked_at       timestamptz NOT NULL DEFAULT clock_timestamp(),  -- when acked last advanced
     seen_at        timestamptz NOT NULL DEFAULT clock_timestamp(),  -- when the group was last seen in Redis
-    backfill_since timestamptz,                     -- since when retention has waited for the consumer's pending gap
+    backfill_since timestamptz,           -- since when retention has waited for the consumer's pending gap
     declared_at    timestamptz DEFAULT clock_timestamp(),  -- since when events are retained for it; NULL if unknown
     CONSTRAINT outbox_group_pkey PRIMARY KEY (stream, name)
 );
@@ -183,8 +190,8 @@ CREATE TABLE outbox_group (
 -- The streams that the relay has paused. Invariant: writers lock rows in stream order, so relays cannot deadlock.
 CREATE TABLE outbox_pause (
     stream text        NOT NULL,
-    reason text        NOT NULL,
-    since  timestamptz NOT NULL DEFAULT clock_timestamp(),
+    reason text        NOT NULL,  -- memory (OUTBOX_MAX_MEMORY_SHARE) or length (OUTBOX_MAX_STREAM_LENGTH)
+    since  timestamptz NOT NULL DEFAULT clock_timestamp(),  -- start of the pause
     CONSTRAINT outbox_pause_pkey PRIMARY KEY (stream),
     CONSTRAINT outbox_pause_reason CHECK (reason IN ('memory', 'length'))
 );
@@ -195,8 +202,8 @@ CREATE TABLE outbox_pause (
 -- A new epoch begins when the database may have reverted to an earlier state, as in a failover or restore.
 CREATE TABLE outbox_epoch (
     epoch     integer     NOT NULL,
-    opened_at timestamptz NOT NULL DEFAULT clock_timestamp(),
-    timeline  integer,                             -- NULL if the server does not report it
+    opened_at timestamptz NOT NULL DEFAULT clock_timestamp(),  -- start time
+    timeline  integer,  -- PostgreSQL timeline at the start; NULL: not reported by the server
     adopted   boolean     NOT NULL DEFAULT false,  -- whether it began with a move to another cluster
     CONSTRAINT outbox_epoch_pkey PRIMARY KEY (epoch)
 );
@@ -207,25 +214,25 @@ VALUES (1, ('x' || left(pg_walfile_name(pg_current_wal_lsn()), 8))::bit(32)::int
 -- The last renewal of the publisher lease, which distinguishes this database from its copies.
 -- There is no initial row, because it would conflict with the copied one in a logical replica.
 CREATE TABLE outbox_lease (
-    id          boolean NOT NULL DEFAULT true,
-    instance    text    NOT NULL DEFAULT '',     -- server start time and database OID
-    origin      text    NOT NULL DEFAULT '',     -- system identifier and database OID
-    timeline    integer NOT NULL DEFAULT 0,      -- 0 if the server does not report it
-    stamp       bigint  NOT NULL DEFAULT 0,      -- Unix milliseconds by the Redis clock; always increases
-    refused_by  text,                            -- digest of the Redis address and key prefix that refused a relay
-    refused_at  bigint,                          -- latest time of that conflict, in the unit of stamp
+    id          boolean NOT NULL DEFAULT true,  -- always true: there is one row
+    instance    text    NOT NULL DEFAULT '',  -- server start time and database OID
+    origin      text    NOT NULL DEFAULT '',  -- system identifier and database OID
+    timeline    integer NOT NULL DEFAULT 0,  -- 0 if the server does not report it
+    stamp       bigint  NOT NULL DEFAULT 0,  -- Unix milliseconds by the Redis clock; always increases
+    refused_by  text,                        -- digest of the Redis address and key prefix that refused a relay
+    refused_at  bigint,                      -- latest time of that conflict, in the unit of stamp
     permanent   boolean NOT NULL DEFAULT false,  -- whether the refusal lasts until `outbox new-epoch`
-    conflict_ms bigint  NOT NULL DEFAULT 0,      -- how long the conflict had lasted without a break at refused_at
+    conflict_ms bigint  NOT NULL DEFAULT 0,  -- how long the conflict had lasted without a break at refused_at
     CONSTRAINT outbox_lease_pkey PRIMARY KEY (id),
     CONSTRAINT outbox_lease_one_row CHECK (id)
 );
 
 -- The value of OUTBOX_NAME at its first use. An unnamed outbox has no row.
 CREATE TABLE outbox_name (
-    id             boolean NOT NULL DEFAULT true,
-    name           text    NOT NULL,
+    id             boolean NOT NULL DEFAULT true,  -- always true: there is one row
+    name           text    NOT NULL,  -- the value of OUTBOX_NAME at its first use
     unnamed_topics text[]  NOT NULL DEFAULT '{}',  -- published before the naming; they keep their unnamed streams
-    identity       text    NOT NULL,               -- distinguishes this outbox and its copies from other outboxes
+    identity       text    NOT NULL,  -- distinguishes this outbox and its copies from other outboxes
     CONSTRAINT outbox_name_pkey PRIMARY KEY (id),
     CONSTRAINT outbox_name_one_row CHECK (id),
     CONSTRAINT outbox_name_valid CHECK (name ~ '^[A-Za-z0-9][A-Za-z0-9._-]{0,62}$')

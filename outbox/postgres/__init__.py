@@ -8,6 +8,7 @@
 - `discarded`: The warning about events that a closed Session or Connection discards.
 - `split_sessions`: The warning about an event in another database than its Session's writes.
 - `schema`: The migration runner and revision checks.
+- `schema_files`: The tables of the schema files, as SQLAlchemy metadata.
 - `restores`: Waiting while a dump is restored over the tables.
 - `caller_migration`: Migrations inside the caller's transaction.
 - `conversions`: The conversion of the tables that 0.6.0 recorded, one transaction at a time.

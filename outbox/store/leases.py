@@ -48,7 +48,7 @@ class Database:
 
 @dataclass(frozen=True, slots=True)
 class LeaseRecord:
-    """The row of ``outbox_lease``. See `outbox.tables` for its columns."""
+    """The row of ``outbox_lease``. See ``migrations/outbox/schema.sql`` for its columns."""
 
     instance: str = ""
     origin: str = ""

@@ -56,6 +56,20 @@ def test_wheel_contains_only_runtime_files(distributions: Path) -> None:
 
 
 @pytest.mark.long
+def test_installed_wheel_has_the_table_metadata(distributions: Path, tmp_path: Path) -> None:
+    (wheel,) = distributions.glob("*.whl")
+    zipfile.ZipFile(wheel).extractall(tmp_path)
+    program = (
+        "import consumer.tables, outbox.tables\n"
+        "print(outbox.tables.__file__, *outbox.tables.metadata('a').tables, *consumer.tables.metadata('b').tables)"
+    )
+    result = subprocess.run([sys.executable, "-c", program], cwd=tmp_path, check=True, capture_output=True, text=True)
+    file, *tables = result.stdout.split()
+    assert Path(file).is_relative_to(tmp_path)
+    assert {"a.outbox", "a.outbox_snapshots", "b.dead_letters"} <= set(tables)
+
+
+@pytest.mark.long
 def test_sdist_contains_all_tracked_files(distributions: Path) -> None:
     (archive,) = distributions.glob("*.tar.gz")
     with tarfile.open(archive) as opened:

@@ -15,8 +15,8 @@ from sqlalchemy.pool import NullPool
 
 from outbox.postgres import connections
 from outbox.postgres.schema import Branch, head
+from outbox.postgres.schema_files import read_script
 from tests.migrations.definitions import Definitions, diff, read_definitions
-from tests.support.paths import ROOT
 
 #: A function's statement in a schema file, from its name onwards, and that name.
 FUNCTION = re.compile(r"^CREATE FUNCTION ((\w+)\(.*?^\$\$);$", re.MULTILINE | re.DOTALL)
@@ -48,12 +48,6 @@ def downgrade(schema: str) -> None:
 @pytest.fixture
 def shared_tables() -> str:
     return ""
-
-
-def schema_file(branch: Branch) -> str:
-    """Return ``schema.sql`` and the files that continue it."""
-    files = sorted((ROOT / "migrations" / branch).glob("*.sql"), key=lambda file: (file.name != "schema.sql", file))
-    return "\n".join(file.read_text() for file in files)
 
 
 def migrated_definitions(database: psycopg.Connection[Any], branch: Branch) -> Definitions:
@@ -88,7 +82,7 @@ def draft_migration(branch: Branch, script: str, migrated: Definitions, declared
 
 @pytest.mark.parametrize("branch", ["outbox", "consumer"])
 def test_schema_file_equals_the_migrations(database: psycopg.Connection[Any], branch: Branch, tmp_path: Path) -> None:
-    script = schema_file(branch)
+    script = read_script(branch)
     migrated = migrated_definitions(database, branch)
     declared = declared_definitions(database, script)
     if migrated == declared:
@@ -123,7 +117,7 @@ CHANGES = {
 
 
 def test_each_kind_of_difference_is_shown(database: psycopg.Connection[Any]) -> None:
-    script = schema_file("outbox")
+    script = read_script("outbox")
     original = declared_definitions(database, script)
     changed = declared_definitions(database, script + ";".join(CHANGES))
     shown = diff(original, changed)
@@ -135,9 +129,9 @@ def test_drafted_migration_installs_a_changed_function(
 ) -> None:
     """The body has the characters that Python, SQLAlchemy and the driver treat specially."""
     body = r"""BEGIN RETURN (SELECT '\n 5% :name {x}'::text FROM "public".outbox); END"""
-    script = schema_file("outbox") + f"CREATE FUNCTION outbox_new() RETURNS text LANGUAGE plpgsql AS $$\n{body}\n$$;"
+    script = read_script("outbox") + f"CREATE FUNCTION outbox_new() RETURNS text LANGUAGE plpgsql AS $$\n{body}\n$$;"
     script = script.replace("< 0.001", "< 0.002")
-    before = declared_definitions(database, schema_file("outbox"))
+    before = declared_definitions(database, read_script("outbox"))
     declared = declared_definitions(database, script)
     assert declared["outbox_wake"] != before["outbox_wake"]
     path = tmp_path / "migration.py"

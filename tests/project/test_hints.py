@@ -16,9 +16,6 @@ from tests.support.paths import ROOT
 
 pytestmark = pytest.mark.long
 
-#: These describe the columns for the manual, and are never printed.
-TABLE_MODULES = (ROOT / "outbox/tables.py", ROOT / "consumer/tables.py")
-
 
 def strings_of(path):
     nodes = list(ast.walk(ast.parse(path.read_text())))
@@ -37,7 +34,7 @@ def help_texts(command):
 @pytest.fixture(scope="module")
 def texts():
     paths = [ROOT / "pytest_outbox.py", *(ROOT / "outbox").rglob("*.py"), *(ROOT / "consumer").rglob("*.py")]
-    found = [text for path in paths if path not in TABLE_MODULES for text in strings_of(path)]
+    found = [text for path in paths for text in strings_of(path)]
     for app in (outbox_app, consumer_app):
         found += help_texts(get_command(app))
     return [" ".join(text.split()) for text in found]
