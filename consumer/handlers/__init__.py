@@ -1,6 +1,9 @@
 """Define a `Consumer` and its handlers.
 
-* `registry`: `Consumer`.
+* `registry`: `Consumer`, with the signatures and documentation of its decorators.
+* `registration`, `job_registration`: what those decorators do.
+* `decorator_types`: the types of the functions that they accept.
+* `definition`: what a consumer has registered, as workers read it.
 * `table`: its handlers by event type.
 * `tasks`, `arguments`: functions registered with `Consumer.task`, and their arguments as payloads.
 * `tags`: the JSON form of arguments whose types plain JSON would lose.
@@ -17,8 +20,9 @@
 """
 
 from consumer.handlers.dead_callback import FailureDetails
+from consumer.handlers.decorator_types import Handler
 from consumer.handlers.options import Execute, Order, Retry
-from consumer.handlers.registry import Consumer, Handler
+from consumer.handlers.registry import Consumer
 from consumer.handlers.retry_later import RetryLater
 from consumer.handlers.table import Registered
 from consumer.handlers.tasks import current_job

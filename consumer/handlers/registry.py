@@ -2,19 +2,17 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Callable, Iterable, Iterator
-from contextlib import AbstractAsyncContextManager, AbstractContextManager, contextmanager
+from collections.abc import Callable, Iterable
 from datetime import timedelta, tzinfo
-from typing import Any, Concatenate, Literal, Protocol, TypeVar, overload
+from typing import Any, Literal, overload
 
-from consumer.copies.definition import KeptCopy
-from consumer.handlers.arguments import Arguments
 from consumer.handlers.celery_names import explaining_options
-from consumer.handlers.dead_callback import DeadCallback
+from consumer.handlers.decorator_types import BatchDecorator, Callback, F, HandlerDecorator, L, PeriodicFunction, T, W
+from consumer.handlers.definition import Definition
+from consumer.handlers.job_registration import job_decorator, periodic_decorator, task_decorator
 from consumer.handlers.options import Order, Retry
+from consumer.handlers.registration import add_copy, dead_callback_decorator, handler_decorator
 from consumer.handlers.session_config import SessionConfig
-from consumer.handlers.signatures import accepting_job
-from consumer.handlers.table import CATCH_ALL, HandlerTable, Registered, Wrapper
 from consumer.handlers.tasks import P, R, Task
 from consumer.handlers.validation import (
     check_called,
@@ -22,53 +20,18 @@ from consumer.handlers.validation import (
     check_handled,
     check_hook,
     check_ignored_order,
-    check_job_type,
-    check_method,
     check_name,
-    check_order,
-    check_own_queue,
     check_retry,
     check_sources,
     check_start,
-    check_timeout,
-    check_transaction,
-    check_type,
     warn_of_pattern,
 )
-from consumer.schedules import Schedule, parse_rule
-from outbox.envelope import QUEUE_PREFIX, Envelope, is_queue
+from outbox.envelope import is_queue
 from outbox.envelope.event_type import EventType
 from outbox.errors import SettingsError
 
-Handler = Callable[[Any, Any], object]
-Lifespan = Callable[
-    [], Iterator[object] | AsyncIterator[object] | AbstractContextManager[object] | AbstractAsyncContextManager[object]
-]
-F = TypeVar("F", bound=Handler | Callable[[Any], object])
-W = TypeVar("W", bound=Wrapper)
-L = TypeVar("L", bound=Lifespan)
-_Periodic = TypeVar("_Periodic", bound=Handler | Callable[[Any], object] | Callable[[], object])
-_Callback = TypeVar("_Callback", bound=Callable[[Any, Any, Any], object] | Callable[[Any, Any], object])
-T = TypeVar("T")
 
-
-class _HandlerDecorator(Protocol[T]):
-    """Makes type checkers compare a handler's payload type with that of its `EventType`."""
-
-    def __call__(
-        self, function: Callable[Concatenate[Envelope[T], P], R], /
-    ) -> Callable[Concatenate[Envelope[T], P], R]: ...
-
-
-class _BatchDecorator(Protocol[T]):
-    """The same for a batch handler."""
-
-    def __call__(
-        self, function: Callable[Concatenate[list[Envelope[T]], P], R], /
-    ) -> Callable[Concatenate[list[Envelope[T]], P], R]: ...
-
-
-class Consumer:
+class Consumer(Definition):
     """A named set of handlers, for events on topics (`on`) or jobs on queues (`job`, `task`).
 
     Args:
@@ -107,21 +70,11 @@ class Consumer:
         session_factory: Callable[..., Any] | None = None,
     ) -> None:
         check_name(name)
-        self.name = name
-        self.topics = check_sources(name, topics, queues)
-        self.has_queues = is_queue(self.topics[0])
-        check_start(start, has_queues=self.has_queues)
-        self.start = start
-        self.retry = check_retry(self.name, retry) or Retry()
+        sources = check_sources(name, topics, queues)
+        check_start(start, has_queues=is_queue(sources[0]))
+        retry = check_retry(name, retry) or Retry()
         check_database_type(name, database, session_factory)
-        self.database = database
-        self.session_config = SessionConfig.from_factory(session_factory)
-        self.wrapper: Wrapper | None = None
-        self.lifespan_function: Lifespan | None = None
-        self.handler_table = HandlerTable(name, self.topics)  # internal
-        self.dead_callback: DeadCallback | None = None
-        self.schedules: list[Schedule] = []
-        self.copies: list[KeptCopy] = []  # internal
+        super().__init__(name, sources, start, retry, database, SessionConfig.from_factory(session_factory))
 
     @overload
     def on(
@@ -133,7 +86,7 @@ class Consumer:
         raw: bool = False,
         retry: Retry | None = None,
         timeout_seconds: float | None = None,
-    ) -> _HandlerDecorator[T]: ...
+    ) -> HandlerDecorator[T]: ...
 
     @overload
     def on(
@@ -190,7 +143,9 @@ class Consumer:
                 the event; an annotation or argument is invalid; or the `outbox.EventType` has a topic that the consumer
                 does not read, or another payload class than the annotation.
         """
-        return self._register("on", type, retry, timeout_seconds, order=order, across_types=across_types, raw=raw)
+        return handler_decorator(
+            self, "on", type, retry, timeout_seconds, order=order, across_types=across_types, raw=raw
+        )
 
     @overload
     def on_batch(
@@ -202,7 +157,7 @@ class Consumer:
         raw: bool = False,
         retry: Retry | None = None,
         timeout_seconds: float | None = None,
-    ) -> _BatchDecorator[T]: ...
+    ) -> BatchDecorator[T]: ...
 
     @overload
     def on_batch(
@@ -238,7 +193,9 @@ class Consumer:
         """
         if order in (Order.KEY, Order.NEXT):
             raise SettingsError(f"consumer {self.name}: on_batch does not support {order}; use on")
-        return self._register("on_batch", type, retry, timeout_seconds, order=order, across_types=across_types, raw=raw)
+        return handler_decorator(
+            self, "on_batch", type, retry, timeout_seconds, order=order, across_types=across_types, raw=raw
+        )
 
     def keep_copy(self, table: object, *, topic: str, type: str, columns: Iterable[str] | None = None) -> None:
         """Keep a table equal to a recorded table, which may be in another service's database.
@@ -256,22 +213,7 @@ class Consumer:
             SettingsError: An argument is invalid, the consumer does not read the topic, or it has a handler that could
                 only receive this table's events. A worker checks the table when it starts.
         """
-        with self._explaining_copy():
-            copy = KeptCopy.of(table, topic, type, columns, self.copies)
-            copy.check_beside(self.topics, self.copies)
-        for each in copy.types:
-            check_type(self.name, each)
-        handler = Registered(self.keep_copy, batch=True, retry=self.retry, copy=copy)
-        with self._explaining_copy():
-            self.handler_table.bind(topic, copy.types, handler)
-        self.copies.append(copy)
-
-    @contextmanager
-    def _explaining_copy(self) -> Iterator[None]:
-        try:
-            yield
-        except SettingsError as error:
-            raise SettingsError(f"consumer {self.name}: keep_copy: {error}") from None
+        add_copy(self, self.keep_copy, table, topic, type, columns)
 
     @explaining_options
     def job(
@@ -296,8 +238,7 @@ class Consumer:
         Raises:
             SettingsError: As for `on`, the consumer reads topics, or the handler takes a session without a transaction.
         """
-        check_transaction(self.name, transaction)
-        return self._register("job", type, retry, timeout_seconds, raw=raw, transaction=transaction)
+        return job_decorator(self, type, retry=retry, timeout_seconds=timeout_seconds, raw=raw, transaction=transaction)
 
     @overload
     def task(self, function: Callable[P, R], /) -> Task[P, R]: ...
@@ -346,31 +287,22 @@ class Consumer:
             SettingsError: As for `job`, the consumer does not read the queue, or JSON cannot represent a required
                 parameter.
         """
-        check_method(self.name, "task", has_queues=self.has_queues)
-        check_transaction(self.name, transaction)
-        queue = check_own_queue(self.name, queue, self.topics)
-        in_transaction = self.database is not None if transaction is None else transaction
-
-        def register(function: Callable[P, R]) -> Task[P, R]:
-            name = check_job_type(self.name, "task", function, type)
-            self._check_unscheduled(name, "put @periodic above @task")
-            try:
-                task = Task(function, self, queue, name, check_arguments=check_arguments)
-            except SettingsError as error:
-                raise SettingsError(f"consumer {self.name}: task {name}: {error}") from error.__cause__
-            add = self._register(
-                "job", name, retry, timeout_seconds, transaction=in_transaction, payload=task.arguments
-            )
-            add(task.handler)
-            return task
-
+        register: Callable[[Any], Any] = task_decorator(
+            self,
+            type=type,
+            queue=queue,
+            retry=retry,
+            timeout_seconds=timeout_seconds,
+            transaction=transaction,
+            check_arguments=check_arguments,
+        )
         return register if function is None else register(function)
 
     @overload
-    def on_dead(self, function: _Callback, /) -> _Callback: ...
+    def on_dead(self, function: Callback, /) -> Callback: ...
 
     @overload
-    def on_dead(self, /, *, raw: bool = False, timeout_seconds: float = 10.0) -> Callable[[_Callback], _Callback]: ...
+    def on_dead(self, /, *, raw: bool = False, timeout_seconds: float = 10.0) -> Callable[[Callback], Callback]: ...
 
     def on_dead(self, function: Any = None, /, *, raw: bool = False, timeout_seconds: float = 10.0) -> Any:
         """Register a callback that commits with each dead letter: ``callback(event, failure, session)``.
@@ -382,18 +314,7 @@ class Consumer:
         Raises:
             SettingsError: The consumer already has a callback, or the function or an argument is invalid.
         """
-        check_timeout(self.name, timeout_seconds)  # without a limit, a hanging callback would hold up the dead letter
-
-        def register(function: _Callback) -> _Callback:
-            if self.dead_callback:
-                raise SettingsError(f"consumer {self.name}: already has an on_dead callback")
-            try:
-                callback = DeadCallback(function, self.session_config, raw=raw, timeout_seconds=timeout_seconds)
-            except SettingsError as error:
-                raise SettingsError(f"consumer {self.name}: the on_dead callback {error}") from None
-            self.dead_callback, callback.around = callback, self.wrapper
-            return function
-
+        register: Callable[[Any], Any] = dead_callback_decorator(self, raw=raw, timeout_seconds=timeout_seconds)
         return register if function is None else register(function)
 
     @explaining_options
@@ -410,7 +331,7 @@ class Consumer:
         timeout_seconds: float | None = None,
         raw: bool = False,
         transaction: bool | None = None,
-    ) -> Callable[[_Periodic], _Periodic]:
+    ) -> Callable[[PeriodicFunction], PeriodicFunction]:
         """Register a job that runs on a schedule: ``handler(job, session)``, ``handler(job)`` or ``handler()``.
 
         Each tick becomes one job, whose ``run_at`` is the tick. Later ticks wait until it has finished, including its
@@ -430,48 +351,19 @@ class Consumer:
         Raises:
             SettingsError: As for `job`, or the schedule is invalid.
         """
-        check_method(self.name, "periodic", has_queues=self.has_queues)
-        try:
-            rule = parse_rule(cron, every, timezone)
-        except SettingsError as error:
-            raise SettingsError(f"consumer {self.name}: periodic {error}") from None
-        own_queue = check_own_queue(self.name, queue, self.topics)
-        has_options = raw or any(option is not None for option in (queue, retry, timeout_seconds, transaction))
-        if transaction is None and self.database is not None:
-            transaction = True
-
-        def register(function: _Periodic) -> _Periodic:
-            task = function if isinstance(function, Task) else None
-            name = check_job_type(self.name, "periodic", function, task.type if task and type is None else type)
-            self._check_unscheduled(name, "give each schedule its own type=…")
-            if task:
-                self._share_handler(task, name, has_options=has_options)
-            else:
-                add = self.job(name, retry=retry, timeout_seconds=timeout_seconds, raw=raw, transaction=transaction)
-                add(accepting_job(function))
-            self.schedules.append(Schedule(name, QUEUE_PREFIX + (task.queue if task else own_queue), rule, catch_up))
-            return function
-
-        return register
-
-    def _check_unscheduled(self, type: str, remedy: str) -> None:
-        if any(schedule.type == type for schedule in self.schedules):
-            raise SettingsError(f"consumer {self.name}: {type!r} already has a schedule: {remedy}")
-
-    def _share_handler(self, task: Task[..., Any], type: str, *, has_options: bool) -> None:
-        """Let a task's handler run the jobs of the schedule `type`, which pass no arguments."""
-        handler = self.handler(task.type)
-        if handler is None or QUEUE_PREFIX + task.queue not in self.topics:
-            raise SettingsError(f"consumer {self.name}: task {task.type} belongs to another consumer")
-        if has_options:
-            raise SettingsError(f"consumer {self.name}: periodic has the options of task {task.type}: set them there")
-        try:
-            task.job()
-        except TypeError as error:
-            raise SettingsError(f"consumer {self.name}: periodic passes no arguments to {error}") from None
-        if type != task.type:
-            check_type(self.name, type)
-            self.handler_table.add(type, handler, self.session_config, self.wrapper, transaction=handler.transactional)
+        return periodic_decorator(
+            self,
+            cron=cron,
+            timezone=timezone,
+            every=every,
+            catch_up=catch_up,
+            type=type,
+            queue=queue,
+            retry=retry,
+            timeout_seconds=timeout_seconds,
+            raw=raw,
+            transaction=transaction,
+        )
 
     def around(self, function: W) -> W:
         """Register the wrapper of every handler call: ``wrapper(event, session)``, which yields once.
@@ -490,13 +382,6 @@ class Consumer:
         self.set_session_config(self.session_config)
         return function
 
-    def set_session_config(self, config: SessionConfig) -> None:
-        """Apply `config` and the wrapper to all handlers. Internal; call it before any worker starts."""
-        self.session_config = config
-        self.handler_table.configure(config, self.wrapper)
-        if self.dead_callback:
-            self.dead_callback.set_session_config(config)
-
     def lifespan(self, function: L) -> L:
         """Register startup and shutdown code for each worker process: a function without arguments that yields once.
 
@@ -509,48 +394,6 @@ class Consumer:
         check_hook(self.name, "lifespan", self.lifespan_function, function, (), allow_async=True)
         self.lifespan_function = function
         return function
-
-    def _register(
-        self,
-        method: str,
-        type: str | EventType,
-        retry: Retry | None,
-        timeout_seconds: float | None,
-        *,
-        order: Order | None = None,
-        across_types: bool | None = None,
-        raw: bool = False,
-        transaction: bool | None = True,
-        payload: Arguments | None = None,
-    ) -> Callable[[F], F]:
-        check_called(self.name, method, type)
-        check_handled(self.name, type, self.topics)
-        check_method(self.name, method, has_queues=self.has_queues)
-        is_order_stated = order is not None
-        order = Order.ANY if order is None else order
-        check_order(self.name, order, across_types)
-        if timeout_seconds is not None:
-            check_timeout(self.name, timeout_seconds)
-        if type != CATCH_ALL:
-            warn_of_pattern(self.name, type)
-        retry = check_retry(self.name, retry) or self.retry
-
-        def register(function: F) -> F:
-            handler = Registered(
-                function,
-                order=order,
-                is_order_stated=is_order_stated,
-                across_types=across_types,
-                raw=raw,
-                batch=method == "on_batch",
-                retry=retry,
-                timeout_seconds=timeout_seconds,
-                payload=payload,
-            )
-            self.handler_table.add(type, handler, self.session_config, self.wrapper, transaction=transaction)
-            return function
-
-        return register
 
     def ignore(self, *types: str | EventType, order: Order = Order.ANY) -> None:
         """Acknowledge events of these types without processing them.
@@ -571,62 +414,3 @@ class Consumer:
             check_handled(self.name, type, self.topics)
             self.handler_table.ignore(type, order)
             warn_of_pattern(self.name, type)
-
-    @property
-    def longest_timeout_seconds(self) -> float:
-        """The longest timeout of a handler or the `on_dead` callback, or 0 if none is set."""
-        return max((function.timeout_seconds or 0.0 for function in self._functions), default=0.0)
-
-    @property
-    def _functions(self) -> list[Registered | DeadCallback]:
-        return [*self.handler_table.entries.values(), *([self.dead_callback] if self.dead_callback else [])]
-
-    @property
-    def transactional_functions(self) -> list[Registered | DeadCallback]:
-        """The handlers that run in a transaction, and the `on_dead` callback."""
-        return [each for each in self._functions if isinstance(each, DeadCallback) or each.transactional]
-
-    @property
-    def observes_dead_letters(self) -> bool:
-        """Whether only a worker may store a dead letter, because the consumer writes something with it."""
-        return self.dead_callback is not None
-
-    @property
-    def has_catch_all(self) -> bool:
-        """Whether a handler is registered for ``"*"``."""
-        return CATCH_ALL in self.handler_table.handlers
-
-    @property
-    def types(self) -> list[str]:
-        """The types that have a handler or are ignored."""
-        return self.handler_table.types()
-
-    @property
-    def asynchronous(self) -> bool:
-        """Whether any handler, or the `on_dead` callback, is async."""
-        return any(function.asynchronous for function in self._functions)
-
-    @property
-    def is_transactional(self) -> bool:
-        """Whether every handler runs in a transaction."""
-        return all(handler.transactional for handler in self.handler_table.entries.values())
-
-    @property
-    def has_key_order(self) -> bool:
-        """Whether any handler has `Order.KEY`."""
-        return any(handler.order is Order.KEY for handler in self.handler_table.entries.values())
-
-    def handler(self, type: str) -> Registered | None:
-        """The handler of a type, which may be the catch-all handler, or None. Topics may differ in their handlers."""
-        table = self.handler_table
-        topics = table.handlers.get(type, [None])
-        if None in topics:
-            return table.find(None, type)
-        return table.find(next(iter(topics)), type)
-
-    def ignores(self, type: str) -> bool:
-        """Whether events of the type are acknowledged without doing anything, unless a kept copy receives them.
-
-        An ignored `EventType` counts, although it applies only to its own topic.
-        """
-        return type in self.handler_table.ignored_types()

@@ -319,7 +319,16 @@ def api() -> Iterator[str]:
     for package in (outbox, consumer):
         summary = package.__doc__.splitlines()[0]
         yield f"\n## {package.__name__}\n\n{_markdown(summary)}\n"
-        yield from (f"::: {package.__name__}.{name}" for name in package.__all__)
+        for name in package.__all__:
+            yield f"::: {package.__name__}.{name}"
+            if name == "Consumer":
+                yield _with_inherited_members(consumer.Consumer)
+
+
+def _with_inherited_members(kind: type) -> str:
+    """Return the options for a class whose base is internal. By default, mkdocstrings lists inherited members first."""
+    members = [name for each in kind.__mro__ for name in vars(each) if not name.startswith("_")]
+    return f"    options: {{show_bases: false, inherited_members: true, members: {json.dumps(members)}}}"
 
 
 def public_modules() -> Iterator[str]:
