@@ -1,8 +1,7 @@
 """The list of a worker's periodic work, and the findings that make some of it due early.
 
-A task with an interval of 0 runs in every iteration, unless it returns a delay. The checks that belong to a fetch
-(pauses, retries, expired claims and lanes) and the status report keep their own timers. `Renewal` lists the work that
-continues in other threads during a handler call.
+The checks that belong to a fetch (pauses, retries, expired claims and lanes) and the status report keep their own
+timers. `Renewal` lists the work that continues in other threads during a handler call.
 """
 
 from __future__ import annotations
@@ -27,7 +26,7 @@ _log = Logger("consumer.worker")
 
 
 class PeriodicWork:
-    """Runs the work that precedes each step of the dispatcher, in the order of its list.
+    """Runs the work that precedes each step of the dispatcher, in the order of `run_due`.
 
     Args:
         started: Called once the settings and the tables have been validated.
@@ -38,9 +37,7 @@ class PeriodicWork:
         self._pace = context.pace
         self._transport = context.transport
         self._stopping = context.stopping
-        self._scheduler = Scheduler()
-        every = self._scheduler.every
-        paced = partial(self._scheduler.paced, context.pace)
+        self._started = started
         maintenance = Maintenance(context, parts.subscription, parts.outboxes, parts.gaps, parts.start_times)
         log_unpublished = partial(log_unpublished_topics, context.consumer, parts.subscription, context.transport)
         inherited = context.state.maintenance_due  # from the process that this one replaces
@@ -48,11 +45,16 @@ class PeriodicWork:
         check_seconds = takeover_seconds / CHECKS_PER_TAKEOVER
         resting_check_seconds = 12 * takeover_seconds  # a minute by default
 
-        every(0, self._reclaim_jobs)
-        every(INTERVAL_SECONDS, maintenance.maintain_partitions, Timer(inherited))
-        self._feeds = every(INTERVAL_SECONDS, parts.feeds.verify)  # before anything that Redis says is stored
-        self._discovery = paced(POLL_SECONDS, parts.outboxes.discover, resting_seconds=RESTING_POLL_SECONDS)
-        every(0, parts.subscription.refresh)  # validates the settings before anything is purged
+        self._sources = Scheduler()
+        self._sources.every(INTERVAL_SECONDS, maintenance.maintain_partitions, Timer(inherited))
+        # Before anything that Redis says is stored.
+        self._feeds = self._sources.every(INTERVAL_SECONDS, parts.feeds.verify)
+        self._discovery = self._sources.paced(
+            self._pace, POLL_SECONDS, parts.outboxes.discover, resting_seconds=RESTING_POLL_SECONDS
+        )
+
+        self._upkeep = Scheduler()
+        every = self._upkeep.every
         # Due at every start, because it registers the topics.
         self._registration = every(INTERVAL_SECONDS, maintenance.apply_retention)
         every(INTERVAL_SECONDS, maintenance.release_unsequenced)  # before a new event can overtake the parked ones
@@ -61,19 +63,26 @@ class PeriodicWork:
         every(INTERVAL_SECONDS, parts.lost_events.trim, Timer(inherited))
         every(WATCH_SECONDS, RelayWatch(context.gateway).check).reset(WATCH_SECONDS)  # a relay may be starting too
         every(WATCH_SECONDS, log_unpublished).reset(WATCH_SECONDS)
-        every(0, parts.processor.check_database)
+
+        self._catalog = Scheduler()
         if parts.processor.is_joined:
-            every(CATALOG_REFRESH_SECONDS, parts.processor.refresh_catalog).reset(CATALOG_REFRESH_SECONDS)
-        if parts.copies:
-            every(0, parts.copies.check_tables)
-        every(POLL_SECONDS, OrderGuard(context.consumer, parts.outboxes).check)
-        every(0, started)
-        every(takeover_seconds / 2, self._stay_active)
-        self._verification = paced(check_seconds, self._verify_checkpoints, resting_seconds=resting_check_seconds)
-        every(0, self._recover_crashed)
-        every(0, parts.expiry.run)
-        every(0, parts.deliveries.acknowledge_when_due)
-        self._screening = paced(check_seconds, self._screen_fetched, resting_seconds=takeover_seconds)
+            self._catalog.every(CATALOG_REFRESH_SECONDS, parts.processor.refresh_catalog).reset(CATALOG_REFRESH_SECONDS)
+
+        self._order = Scheduler()
+        self._order.every(POLL_SECONDS, OrderGuard(context.consumer, parts.outboxes).check)
+
+        self._checkpoints = Scheduler()
+        self._checkpoints.every(takeover_seconds / 2, self._stay_active)
+        self._verification = self._checkpoints.paced(
+            self._pace, check_seconds, self._verify_checkpoints, resting_seconds=resting_check_seconds
+        )
+
+        self._recovery = Timer()
+
+        self._fetched = Scheduler()
+        self._screening = self._fetched.paced(
+            self._pace, check_seconds, self._screen_fetched, resting_seconds=takeover_seconds
+        )
 
         # These precede each read instead, so they stop while the consumer is paused. A gap can also open within a step,
         # and must hold back its stream before the next read.
@@ -82,7 +91,23 @@ class PeriodicWork:
             parts.before_read.add(parts.copies)
 
     def run_due(self) -> None:
-        self._scheduler.run_due()
+        """Take each step in turn. If one raises, the rest wait, and the next call begins with the first again."""
+        parts = self._parts
+        self._reclaim_jobs()
+        self._sources.run_due()
+        parts.subscription.refresh()  # validates the settings before anything is purged
+        self._upkeep.run_due()
+        parts.processor.check_database()
+        self._catalog.run_due()
+        if parts.copies:
+            parts.copies.check_tables()
+        self._order.run_due()
+        self._started()
+        self._checkpoints.run_due()
+        self._recover_crashed()
+        parts.expiry.run()
+        parts.deliveries.acknowledge_when_due()
+        self._fetched.run_due()
 
     def check_servers_again(self) -> None:
         """Call after an outage, from which either server may return with an earlier state."""
@@ -137,9 +162,12 @@ class PeriodicWork:
         parts.outboxes.drop_retired()
         parts.subscription.refresh()
 
-    def _recover_crashed(self) -> float:
+    def _recover_crashed(self) -> None:
+        if not self._recovery.is_due():
+            return
         self._screening.trigger()  # recovered deliveries do not pass through a fetch
-        return self._parts.recovery.recover()
+        delay = self._parts.recovery.recover()
+        self._recovery.reset(delay)
 
     def _screen_fetched(self) -> None:
         self._parts.fetcher.screen(self._parts.deliveries.of(FETCHED), all_streams=True)
