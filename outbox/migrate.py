@@ -31,8 +31,9 @@ def migrate(session: Caller, *branches: schemas.Branch, schema: str = "public") 
 
     Raises:
         NoTransaction: The connection is in autocommit mode.
-        SchemaError: The tables have no revision, as after loading a schema-only dump, or an application may depend on
-            default privileges that the upgrade would revoke. The message gives the remedy.
+        SchemaError: The tables have no revision, as after loading a schema-only dump, an application may depend on
+            default privileges that the upgrade would revoke, or a recorded table cannot be converted. The message gives
+            the remedy.
         SettingsError: The schema name is invalid, or PostgreSQL is too old.
     """
     if drivers.is_sqlite(session):

@@ -58,7 +58,6 @@ _OLD_REVISION = "outbox_0018"
 #: What today's relay needs to list the recorded tables in that schema. No write calls these functions.
 _OLD_SCHEMA_STUBS = """
     ALTER TABLE outbox_recordings ADD changed bigint NOT NULL DEFAULT 0, ADD slow text;
-    CREATE FUNCTION _outbox_narrow_casts(regclass, jsonb) RETURNS jsonb RETURN $2;
     CREATE FUNCTION _outbox_differences(jsonb, jsonb) RETURNS text RETURN NULL
 """
 _BULK_SLICES = 2

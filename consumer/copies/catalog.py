@@ -49,14 +49,12 @@ _DESCRIBE: Final = """(
     FROM pg_catalog.pg_class c WHERE {relation} AND relkind IN ('r', 'p'))"""
 
 #: Whether the table ``c`` is recorded into the topic; see ``migrations/outbox/recorded_tables.sql``. A clone has the
-#: triggers, but not the marker. A recording of 0.6.0 has no marker, and its trigger's first argument is the topic.
+#: triggers, but not the marker.
 _IS_SOURCE: Final = """EXISTS (
-    SELECT FROM pg_catalog.pg_trigger WHERE tgrelid = c.oid AND NOT tgisinternal AND CASE
-        WHEN strpos(tgfoid::regproc::text, {recorder}) > 0 THEN EXISTS (
-            SELECT FROM pg_catalog.pg_statistic_ext
-            WHERE stxrelid = coalesce(pg_partition_root(c.oid), c.oid) AND starts_with(stxname, {recorder}))
-        ELSE tgname = 'outbox_changes' AND position(convert_to({topic}, 'UTF8') || decode('00', 'hex') IN tgargs) = 1
-    END)"""
+    SELECT FROM pg_catalog.pg_trigger
+    WHERE tgrelid = c.oid AND NOT tgisinternal AND strpos(tgfoid::regproc::text, {recorder}) > 0 AND EXISTS (
+        SELECT FROM pg_catalog.pg_statistic_ext
+        WHERE stxrelid = coalesce(pg_partition_root(c.oid), c.oid) AND starts_with(stxname, {recorder})))"""
 
 _ACCESS: Final = """
     SELECT current_user::text AS role,
@@ -87,7 +85,7 @@ def describing(copy: KeptCopy, qualified_name: str | None = None) -> str:
     if qualified_name is not None:
         relation = _has_name(literal(qualified_name))
     recorder = "_outbox_recording_" + hashlib.sha256(copy.topic.encode()).hexdigest()[:16]  # _outbox_recorder_name
-    is_source = _IS_SOURCE.format(recorder=literal(recorder), topic=literal(copy.topic))
+    is_source = _IS_SOURCE.format(recorder=literal(recorder))
     return _DESCRIBE.format(relation=relation, is_source=is_source)
 
 

@@ -48,7 +48,7 @@ BEGIN
         mark := NULL;
         IF NOT {s}._outbox_has_json_cast(base) THEN
             mark := {s}._outbox_mark(format('r.%I', name), base);
-        ELSIF NOT p_definition -> 'casts' ? entry.name THEN
+        ELSE
             -- concat uses the type's output function, and no cast.
             value := format('to_json(CASE WHEN num_nulls(r.%1$I) = 0 THEN concat(r.%1$I) END)', name);
         END IF;

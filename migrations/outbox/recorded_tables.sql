@@ -15,7 +15,7 @@
 --     topic, type   as in the call
 --     columns       the name and field of each column; the key's columns come first, and have no field
 --     names         the names that the table has had, oldest first
---     casts         see _outbox_narrow_casts
+--     casts         unused; see _outbox_narrow_casts in upgrades.sql
 --     marker        the prefix of the markers' names
 -- * Markers, which are empty statistics objects. Number 0 marks the table, and number N its Nth entry in columns. A
 --   marker follows a rename, is rebuilt by a change of type, and is dropped with what it marks. A clone's
@@ -89,15 +89,6 @@ BEGIN
 END
 $$;
 
--- Returns the definition with only those names in casts whose types have such a cast. These columns were recorded
--- before outbox_0021, and keep the cast so that their payloads stay the same. A definition without casts lists all.
-CREATE FUNCTION _outbox_narrow_casts(p_table regclass, p_definition jsonb) RETURNS jsonb LANGUAGE sql STABLE AS $$
-    SELECT jsonb_set(p_definition, '{casts}', coalesce(jsonb_agg(DISTINCT listed), '[]'))
-    FROM "public"._outbox_columns(p_table, p_definition) JOIN pg_attribute USING (attnum)
-    WHERE attrelid = p_table AND (p_definition -> 'casts' ? listed) IS NOT FALSE
-        AND "public"._outbox_has_json_cast(atttypid)
-$$;
-
 -- Returns the table and its partitions. Unlike pg_partition_tree, it takes no lock.
 CREATE FUNCTION _outbox_members(p_table regclass) RETURNS SETOF oid LANGUAGE sql STABLE AS $$
     WITH RECURSIVE members (member) AS (
@@ -124,7 +115,6 @@ CREATE FUNCTION outbox_record_changes(p_table regclass, p_topic text, p_type tex
 RETURNS void LANGUAGE plpgsql SET search_path = pg_catalog, pg_temp SET client_min_messages = warning AS $$
 DECLARE
     earlier record;
-    casts jsonb;
     is_continuous boolean;
 BEGIN
     IF num_nulls(p_table, p_topic, p_type, p_columns) > 0 THEN
@@ -135,11 +125,6 @@ BEGIN
         EXECUTE format('LOCK TABLE %s', p_table);
         is_continuous := "public"._outbox_fault(p_topic) IS NULL;
     END IF;
-    -- A repeated call changes no payload. An unconverted recording has used every cast, which NULL stands for.
-    SELECT coalesce(jsonb_agg(coalesce(name, listed)), '[]') INTO casts
-    FROM "public"._outbox_definitions() d, "public"._outbox_columns(relation, definition)
-    WHERE (relation = p_table OR definition ->> 'topic' = p_topic) AND (definition -> 'casts' ? listed) IS NOT FALSE
-    HAVING NOT EXISTS (SELECT FROM pg_trigger WHERE tgrelid = p_table AND tgfoid::regproc::text ~ '_outbox_changes_');
     PERFORM "public".outbox_stop_recording(p_table);
     -- The topic passes to this table if its own was dropped, or if this one has taken its name.
     SELECT * INTO earlier FROM "public"._outbox_definitions(p_topic);
@@ -147,12 +132,11 @@ BEGIN
         PERFORM "public"._outbox_stop(p_topic);
     END IF;
     PERFORM "public"._outbox_check_table(p_table, p_topic, p_type);
-    PERFORM "public"._outbox_start(p_table, jsonb_strip_nulls(jsonb_build_object(
+    PERFORM "public"._outbox_start(p_table, jsonb_build_object(
         'topic', p_topic,
         'type', p_type,
         'columns', "public"._outbox_list_key(p_table) || "public"._outbox_list_fields(p_table, p_columns),
-        'names', ARRAY[p_table::text],
-        'casts', casts)));
+        'names', ARRAY[p_table::text]));
     PERFORM "public"._outbox_note_call(p_table, p_topic, is_continuous);
 END
 $$;
@@ -169,7 +153,6 @@ DECLARE
 BEGIN
     PERFORM "public"._outbox_stop(definition ->> 'topic') FROM "public"._outbox_definitions()
     WHERE coalesce(relation = p_table, definition -> 'names' ->> -1 = p_table::text);
-    PERFORM "public"._outbox_stop_unconverted(p_table);
     -- A clone has the triggers of its original.
     FOR copied IN
         SELECT tgname FROM pg_trigger JOIN "public"._outbox_definitions() ON recorder = tgfoid
@@ -187,13 +170,7 @@ CREATE FUNCTION _outbox_check_table(p_table regclass, p_topic text, p_type text)
 RETURNS void LANGUAGE plpgsql AS $$
 DECLARE
     relation pg_class := (SELECT c FROM pg_class c WHERE oid = p_table);
-    same_topic regclass := (
-        SELECT d.relation FROM "public"._outbox_definitions(p_topic) d
-        UNION ALL  -- an unconverted recording has its topic in the first argument of its trigger
-        SELECT tgrelid FROM pg_trigger JOIN pg_proc p ON p.oid = tgfoid
-        WHERE pronamespace = '"public"'::regnamespace AND proname ~ '^_outbox_changes_' AND tgparentid = 0
-            AND split_part(encode(tgargs, 'escape'), '\000', 1) = p_topic AND tgname = 'outbox_changes'
-        LIMIT 1);
+    same_topic regclass := (SELECT d.relation FROM "public"._outbox_definitions(p_topic) d);
     reason text := CASE
         WHEN relation.relkind NOT IN ('r', 'p') THEN 'it is not a table'
         WHEN relation.relispartition THEN
@@ -482,7 +459,7 @@ BEGIN
         mark := NULL;
         IF NOT "public"._outbox_has_json_cast(base) THEN
             mark := "public"._outbox_mark(format('r.%I', name), base);
-        ELSIF NOT p_definition -> 'casts' ? entry.name THEN
+        ELSE
             -- concat uses the type's output function, and no cast.
             value := format('to_json(CASE WHEN num_nulls(r.%1$I) = 0 THEN concat(r.%1$I) END)', name);
         END IF;
@@ -980,7 +957,7 @@ $$;
 -- Default privileges may withhold EXECUTE. The public functions and the tables decide what a role can do.
 GRANT EXECUTE ON FUNCTION
     _outbox_recorder_name, _outbox_reader_name, _outbox_renewer_name, _outbox_definitions, _outbox_columns,
-    _outbox_has_json_cast, _outbox_narrow_casts, _outbox_members, _outbox_is_subscribed, _outbox_check_table,
+    _outbox_has_json_cast, _outbox_members, _outbox_is_subscribed, _outbox_check_table,
     _outbox_list_key, _outbox_list_fields, _outbox_start, _outbox_write_entry_points, _outbox_add_triggers,
     _outbox_stop, _outbox_expressions, _outbox_column_name, _outbox_find_marker, _outbox_type_form, _outbox_can_read,
     _outbox_can_insert, _outbox_payload_limit, _outbox_refuse, _outbox_insert_events, _outbox_steps, _outbox_digest,

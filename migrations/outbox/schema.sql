@@ -308,4 +308,4 @@ CREATE TABLE outbox_schema_version (
     CONSTRAINT outbox_schema_version_pkc PRIMARY KEY (version_num)
 );
 
-INSERT INTO outbox_schema_version VALUES ('outbox_0026');
+INSERT INTO outbox_schema_version VALUES ('outbox_0027');

@@ -1,42 +1,18 @@
 -- The functions that exist only for earlier releases. This file continues schema.sql, whose header applies here.
 
 
--- Version 0.6.0 -------------------------------------------------------------------------------------------------------
+-- Version 0.8.0 -------------------------------------------------------------------------------------------------------
 
--- Drops the objects of a recording that outbox_0016 made and that outbox_0018 could not convert. Its trigger function
--- survives a CASCADE, and its comment names the table.
-CREATE FUNCTION _outbox_stop_unconverted(p_table regclass) RETURNS void LANGUAGE plpgsql AS $$
-DECLARE
-    recorder regprocedure;
-    owner regrole;
-BEGIN
-    FOR recorder, owner IN
-        SELECT oid, proowner FROM pg_proc p
-        WHERE pronamespace = '"public"'::regnamespace AND proname ~ '^_outbox_changes_' AND coalesce(
-            (SELECT bool_or(tgrelid = p_table AND tgparentid = 0) FROM pg_trigger
-             WHERE tgfoid = p.oid AND tgname IN ('outbox_changes', 'outbox_truncate')),
-            obj_description(oid, 'pg_proc') = p_table::text)
-    LOOP
-        IF NOT pg_has_role(owner, 'USAGE') THEN
-            RAISE insufficient_privilege USING MESSAGE = format(
-                'role %s started recording table %s, so only that role can stop or change it', owner, p_table);
-        END IF;
-        EXECUTE format('LOCK TABLE %s', p_table);
-        EXECUTE format($drop$
-            DROP FUNCTION %1$s CASCADE;
-            DROP FUNCTION IF EXISTS "public"._outbox_current__call_outbox_stop_recording_first(%2$s),
-                "public"._outbox_key__call_outbox_stop_recording_first(%2$s),
-                "public"._outbox_payload__call_outbox_stop_recording_first(%2$s)
-        $drop$, recorder, p_table);
-    END LOOP;
-END
+-- Its status calls this, and reports a definition that lacks casts. That member listed the columns whose values were
+-- recorded through their type's cast to json. outbox_0027 ensures that there are none.
+CREATE FUNCTION _outbox_narrow_casts(p_table regclass, p_definition jsonb) RETURNS jsonb LANGUAGE sql STABLE AS $$
+    SELECT jsonb_set(p_definition, '{casts}', '[]')
 $$;
 
 
 -- Version 0.7.0 -------------------------------------------------------------------------------------------------------
 
--- Its processes can run beside a later release. Its recorders and readers remain in a write that overlaps outbox_0021,
--- and in any recording that the migrating role could not convert.
+-- Its recorder still runs in a write that overlaps the conversion, which waits for no write.
 
 -- For a recorder.
 CREATE FUNCTION _outbox_renew(
@@ -50,16 +26,9 @@ CREATE FUNCTION _outbox_note_gap(p_definition jsonb) RETURNS void LANGUAGE sql A
     SELECT "public"._outbox_flag(p_definition, '{gap}')
 $$;
 
--- For a recorder, which then takes the slower path. If any is not converted, this keeps the body of outbox_0018.
+-- For a recorder, which then takes the slower path.
 CREATE FUNCTION _outbox_signature(p_table regclass, p_names text[]) RETURNS bigint LANGUAGE sql IMMUTABLE AS $$
     SELECT NULL::bigint
-$$;
-
--- For a reader.
-CREATE FUNCTION _outbox_read_query(p_topic text) RETURNS text LANGUAGE plpgsql AS $$
-BEGIN
-    RETURN "public"._outbox_rows_query(p_topic, NULL);
-END
 $$;
 
 -- For the status.
@@ -77,6 +46,5 @@ CREATE FUNCTION _outbox_observe(
 $$;
 
 GRANT EXECUTE ON FUNCTION
-    _outbox_stop_unconverted, _outbox_renew, _outbox_note_gap, _outbox_signature, _outbox_read_query, _outbox_staleness,
-    _outbox_observe
+    _outbox_narrow_casts, _outbox_renew, _outbox_note_gap, _outbox_signature, _outbox_staleness, _outbox_observe
 TO PUBLIC;

@@ -193,13 +193,12 @@ class RecordedTableStatus:
 
     Attributes:
         name: Qualified, and quoted as in SQL.
-        columns: The listed columns, as `outbox_record_changes` takes them, such as ``price AS cents``. None if the
-            table still has the triggers of version 0.6.0.
+        columns: The listed columns, as `outbox_record_changes` takes them, such as ``price AS cents``.
     """
 
     name: str
     topic: str
-    columns: Sequence[str] | None
+    columns: Sequence[str]
 
 
 @dataclass(frozen=True, slots=True)

@@ -7,7 +7,7 @@ from contextlib import suppress
 
 from outbox.diagnostics.facts import OutboxFacts
 from outbox.diagnostics.findings import Finding, ok, warning
-from outbox.diagnostics.judge.tables import cast_problem, table_problems
+from outbox.diagnostics.judge.tables import table_problems
 from outbox.errors import TransportError
 from outbox.postgres.roles import SNAPSHOTS, missing_privileges
 from outbox.store import Connection, Store, groups_by_stream
@@ -33,7 +33,6 @@ def check_recorded_tables(
             consumers += router.reports.read().values()
     read_topics = {topic_of(stream) for stream, _ in groups}
     problems = list(table_problems(outbox.tables, read_topics, readers_by_topic(groups, consumers)))
-    problems += [cast_problem(table) for table in outbox.tables if table.cast_columns]
     yield from problems
     for table in outbox.tables:
         if table.new_partitions and not table.fault:

@@ -11,7 +11,7 @@
 - `schema_files`: The tables of the schema files, as SQLAlchemy metadata.
 - `restores`: Waiting while a dump is restored over the tables.
 - `caller_migration`: Migrations inside the caller's transaction.
-- `conversions`: The conversion of the tables that 0.6.0 recorded, one transaction at a time.
+- `conversions`: The conversion of the tables that ``outbox_0016`` recorded, one transaction at a time.
 - `closing`: The revocation of default privileges with which every migration ends.
 - `new_objects`: The limit on default privileges for the objects that a migration adds.
 - `partitions`, `partition_log`: Partition maintenance and its log messages.

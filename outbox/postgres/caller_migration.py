@@ -26,8 +26,9 @@ def upgrade_in_transaction(connection: Any, branches: Sequence[schemas.Branch], 
     for branch in sorted(branches, reverse=True):
         execute(connection, schemas.migration_lock(branch, schema))
         since = _prepare(connection, branch, schema)
-        for statement in _statements(branch, schema, since):
-            execute(connection, statement)
+        with schemas.translating_refusal():
+            for statement in _statements(branch, schema, since):
+                execute(connection, statement)
 
 
 def upgrade_step(connection: Any, branch: schemas.Branch, schema: str) -> bool:

@@ -1,8 +1,8 @@
-"""Convert the tables that 0.6.0 recorded, each in its own transaction.
+"""Convert the tables that have the triggers of ``outbox_0016``, each in its own transaction.
 
 A conversion locks its table. If one transaction locked several, it would wait for the application, which may be waiting
 for it with the same tables in another order. The revision stays the same until the last table is converted, so an
-interrupted migration continues where it stopped, and 0.6.0 keeps working meanwhile.
+interrupted migration continues where it stopped, and every table is still recorded meanwhile.
 """
 
 from __future__ import annotations

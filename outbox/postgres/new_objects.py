@@ -15,7 +15,7 @@ from psycopg import sql
 from outbox.postgres.implicit_grants import BRANCH_TABLES, MAIN_TABLES
 from outbox.postgres.objects import objects_clause
 
-#: The setting lasts until the end of the transaction.
+#: The setting lasts until the end of the transaction. The migration ``outbox_0027`` reads it too.
 _LIST_EARLIER: Final = """
     PERFORM pg_catalog.set_config('outbox.earlier_objects', ARRAY({objects} SELECT name FROM objects)::text, true);"""
 

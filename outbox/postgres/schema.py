@@ -90,7 +90,8 @@ def upgrade(
 
     Raises:
         SettingsError: The URL or schema name is malformed, PostgreSQL is too old, or a pooler is in statement mode.
-        SchemaError: The tables stayed locked or have no revision, or a role needs a choice. The revision is unchanged.
+        SchemaError: The tables stayed locked or have no revision, a role needs a choice, or a recorded table cannot be
+            converted. The revision is unchanged.
         psycopg.Error, sqlalchemy.exc.SQLAlchemyError: PostgreSQL reported an error. The revision is unchanged.
     """
     import sqlalchemy
@@ -130,7 +131,8 @@ def retry_while_locked(migrate: Callable[[], bool], schema: str, command: str, w
     """Repeat a migration's transaction until it returns True. Each may end with lock timeouts for `wait_seconds`.
 
     Raises:
-        SchemaError: A table stayed locked for that long. The message says to run `command` again.
+        SchemaError: A table stayed locked for that long, and the message says to run `command` again. See also
+            `translating_refusal`.
     """
     import tenacity
 
@@ -149,7 +151,8 @@ def retry_while_locked(migrate: Callable[[], bool], schema: str, command: str, w
     is_finished = False
     try:
         while not is_finished:
-            is_finished = retrying(migrate)
+            with translating_refusal():
+                is_finished = retrying(migrate)
     except tenacity.RetryError as error:
         cause = error.last_attempt.exception()
         raise SchemaError(
@@ -159,10 +162,26 @@ def retry_while_locked(migrate: Callable[[], bool], schema: str, command: str, w
         ) from cause
 
 
+@contextmanager
+def translating_refusal() -> Iterator[None]:
+    """Raise `SchemaError` if a migration refuses a recorded table. Its message names the table and the remedy."""
+    try:
+        yield
+    except Exception as error:
+        diagnostics: Any = _diagnostics(error)
+        if getattr(diagnostics, "constraint_name", None) == "outbox_convertible":
+            raise SchemaError(diagnostics.message_primary) from None  # the cause would quote the whole statement
+        raise
+
+
+def _diagnostics(error: BaseException | None) -> object:
+    """Return the fields of PostgreSQL's error, which SQLAlchemy may have wrapped, or None."""
+    return getattr(getattr(error, "orig", error), "diag", None)
+
+
 def _blocked_table(error: BaseException | None) -> str:
     """Describe what a lock timeout waited for. PostgreSQL does not name the table, but a conversion does."""
-    diagnostics = getattr(getattr(error, "orig", error), "diag", None)
-    if table := getattr(diagnostics, "table_name", None):
+    if table := getattr(_diagnostics(error), "table_name", None):
         return f"table {table}"
     statement = getattr(error, "statement", None) or "".join(getattr(error, "__notes__", ()))
     return f"the table of `{textwrap.shorten(statement, 100)}`" if statement else "a table"

@@ -70,12 +70,6 @@ _EXPRESSIONS: Final = """
     SELECT key, payload, definition ->> 'type' || '.saved'
     FROM {schema}._outbox_definitions({topic}), {schema}._outbox_expressions(NULL::{table}, relation, definition)
 """
-#: The same for a recording that outbox_0018 could not convert.
-_UNCONVERTED_EXPRESSIONS: Final = """
-    SELECT {quoted_schema} || '._outbox_key__call_outbox_stop_recording_first(r.*)',
-           {quoted_schema} || '._outbox_payload__call_outbox_stop_recording_first(r.*)', type || '.saved'
-    FROM {schema}._outbox_definition({name}::regclass)
-"""
 
 #: Noting the table's shape ends a repair if a migration has made the copies stale since it began. The table is locked
 #: before its row in outbox_recordings, as in outbox_record_changes.
@@ -160,11 +154,9 @@ class ExistingRows:
         self._connection = connection
         own_columns = [sql.Identifier("r", column) for column in columns]
         listed_columns = [sql.Identifier("listed", column) for column in columns]
-        quoted_schema = sql.Identifier(schema).as_string(None)
         self._columns = sql.SQL(", ").join(own_columns)
         self._names: dict[str, sql.Composable] = {
             "schema": sql.Identifier(schema),
-            "quoted_schema": sql.Literal(quoted_schema),
             "table": sql.SQL(table.name),  # quoted by PostgreSQL
             "name": sql.Literal(table.name),
             "topic": sql.Literal(table.topic),
@@ -174,13 +166,12 @@ class ExistingRows:
             "values": _as_texts(own_columns),
             "listed_values": _as_texts(listed_columns),
             "search_path": sql.Literal(search_path),
-            "recorder": sql.Literal(f"{quoted_schema}._outbox_dispatch" if table.is_unconverted else table.recorder),
+            "recorder": sql.Literal(table.recorder),
             "outbox": sql.Identifier(schema, "outbox"),
             "record": sql.Identifier(schema, "outbox_record"),
             "new_id": sql.Identifier(schema, "_outbox_new_id"),
             "next_version": sql.Identifier(schema, "_outbox_next_version"),
         }
-        self._expressions: LiteralString = _UNCONVERTED_EXPRESSIONS if table.is_unconverted else _EXPRESSIONS
 
     def count(self, after: PrimaryKey | None) -> int:
         """Count the rows after a key. Scans them.
@@ -244,7 +235,7 @@ class ExistingRows:
 
     def _record(self, statement: LiteralString, **values: Any) -> list[Any]:
         """Execute a statement with today's SQL for an event's key and payload, which a migration may change."""
-        found = self._execute(_GIVE_WAY + self._expressions)
+        found = self._execute(_GIVE_WAY + _EXPRESSIONS)
         if not found or found[0][0] is None:
             raise SettingsError(f"table {self.table.name} is no longer recorded; see `outbox doctor`")
         [(key, payload, event_type)] = found

@@ -17,7 +17,6 @@ from outbox.store.applications import relay_application
 #: Planning the other queries takes far longer than these index scans, and most databases record no table.
 _KINDS: Final = """
     SELECT EXISTS (SELECT FROM pg_catalog.pg_proc WHERE pronamespace = n.oid AND proname ~ '^_outbox_recording_'),
-           EXISTS (SELECT FROM pg_catalog.pg_proc WHERE pronamespace = n.oid AND proname ~ '^_outbox_changes_'),
            pg_relation_size(state.oid) > 0, has_table_privilege(state.oid, 'SELECT')
     FROM pg_catalog.pg_namespace n
     LEFT JOIN pg_catalog.pg_class state ON relnamespace = n.oid AND relname = 'outbox_recordings'
@@ -25,8 +24,7 @@ _KINDS: Final = """
 """
 
 #: A successor is an unrecorded table that has one of the recorded table's names. The CASE keeps the usual
-#: match, the recorded table itself, from reading the other definitions. Only a definition that outbox_0021 could not
-#: convert lacks ``casts``.
+#: match, the recorded table itself, from reading the other definitions.
 _DEFINED: Final = """
     WITH recordings AS MATERIALIZED (
         SELECT *, definition ->> 'topic' AS topic FROM {schema}._outbox_definitions({topic})
@@ -49,12 +47,7 @@ _DEFINED: Final = """
               WHERE member <> relation AND NOT EXISTS (
                   SELECT FROM pg_catalog.pg_trigger
                   WHERE tgrelid = member AND tgname = 'outbox_truncate_partition' AND tgfoid = recorder)
-              ORDER BY 1),
-        ARRAY(SELECT name FROM {schema}._outbox_columns(relation, definition)
-              WHERE name IS NOT NULL AND definition -> 'casts' IS DISTINCT FROM '[]'
-                  AND {schema}._outbox_narrow_casts(relation, definition) -> 'casts' ? listed
-              ORDER BY place),
-        definition ? 'casts'
+              ORDER BY 1)
     FROM recordings
 """
 
@@ -70,25 +63,6 @@ _REMEMBERED: Final = """
             WHERE application_name = {relay} AND datname = current_database()
                 AND has_table_privilege(usesysid, outbox_recordings.tableoid, 'UPDATE'))
     FROM {schema}.outbox_recordings
-"""
-
-#: The recordings of outbox_0016 that outbox_0018 could not convert. A trigger function belongs to the table that has
-#: its triggers, or else to the table that its comment names. The row trigger's arguments end with zero bytes.
-_UNCONVERTED: Final = r"""
-    SELECT name, coalesce(split_part(encode(tgargs, 'escape'), '\000', 1), ''),
-        format('%I.%s', {schema_name}, proname), c.oid,
-        ARRAY(SELECT DISTINCT tgrelid FROM pg_catalog.pg_trigger WHERE tgfoid = p.oid),
-        (SELECT count(*) FILTER (WHERE tgrelid = c.oid) = 2 AND bool_and(tgenabled IN ('O', 'A'))
-         FROM pg_catalog.pg_trigger WHERE tgfoid = p.oid)
-    FROM pg_catalog.pg_proc p
-    CROSS JOIN pg_catalog.pg_class c
-    CROSS JOIN format('%s.%I', relnamespace::regnamespace, relname) AS name
-    LEFT JOIN pg_catalog.pg_trigger ON (tgfoid, tgrelid, tgname) = (p.oid, c.oid, 'outbox_changes')
-    WHERE pronamespace = (SELECT oid FROM pg_catalog.pg_namespace WHERE nspname = {schema_name})
-        AND proname ~ '^_outbox_changes_' AND relkind IN ('r', 'p') AND coalesce(
-            c.oid = (SELECT min(tgrelid) FROM pg_catalog.pg_trigger
-                     WHERE tgfoid = p.oid AND tgparentid = 0 AND tgname IN ('outbox_changes', 'outbox_truncate')),
-            name = obj_description(p.oid, 'pg_proc'))
 """
 
 #: The transactions that hold a write lock on the table or a partition, including prepared ones. One that attaches a
@@ -108,8 +82,8 @@ class RecordedTable:
 
     Attributes:
         name: Qualified, and quoted as in SQL. If another table has replaced the recorded one, that table's name.
-        type: The name for the event types. Empty if it is unknown.
-        columns: The listed columns that exist, as the call takes them today. None if they are unknown.
+        type: The name for the event types. Empty if the recording was stopped.
+        columns: The listed columns that exist, as the call takes them today. Empty if the recording was stopped.
         recorder: The trigger function's qualified name. None if the recording was stopped.
         oid: None if the recording was stopped or the table was dropped.
         members: The OIDs of the table and its partitions.
@@ -123,14 +97,12 @@ class RecordedTable:
         is_filled: False while some rows were never recorded with all of today's fields.
         is_state_hidden: The role cannot read ``outbox_recordings``, so the attributes from `stale` on are unknown.
         new_partitions: The partitions that have no TRUNCATE trigger, because they were created after the call.
-        cast_columns: The columns whose values a cast to json may change, because 0.7.0 or earlier recorded them.
-        is_renewable: False if the migration ``outbox_0021`` could not convert it.
     """
 
     name: str
     topic: str
     type: str = ""
-    columns: Sequence[str] | None = None
+    columns: Sequence[str] = ()
     recorder: str | None = None
     oid: int | None = None
     members: Sequence[int] = ()
@@ -144,8 +116,6 @@ class RecordedTable:
     is_filled: bool = True
     is_state_hidden: bool = False
     new_partitions: Sequence[str] = ()
-    cast_columns: Sequence[str] = ()
-    is_renewable: bool = True
 
     @property
     def is_recorded(self) -> bool:
@@ -166,11 +136,6 @@ class RecordedTable:
         schema, _, topic_hash = (self.recorder or "").rpartition("._outbox_recording_")
         return f"{schema}._outbox_{purpose}_{topic_hash}"
 
-    @property
-    def is_unconverted(self) -> bool:
-        """Whether it still has the objects of the migration ``outbox_0016``."""
-        return self.is_recorded and self.columns is None
-
 
 def recorded_tables(connection: Any, schema: str) -> list[RecordedTable]:
     """Return the tables that record or have recorded into the outbox in `schema`, by name.
@@ -178,10 +143,8 @@ def recorded_tables(connection: Any, schema: str) -> list[RecordedTable]:
     Accepts Django's connection too.
     """
     rows = partial(_rows, connection, schema)
-    [(has_defined, has_unconverted, has_state, can_read_state)] = rows(_KINDS) or [(False, False, False, False)]
+    [(has_defined, has_state, can_read_state)] = rows(_KINDS) or [(False, False, False)]
     tables = [*_defined(rows(_DEFINED))] if has_defined else []
-    if has_unconverted:
-        tables += _unconverted(rows(_UNCONVERTED))
     if has_state and can_read_state:
         tables = [*_remembered(rows(_REMEMBERED), tables)]
     elif has_state:
@@ -191,16 +154,15 @@ def recorded_tables(connection: Any, schema: str) -> list[RecordedTable]:
 
 def recorded_topics(connection: Any, schema: str) -> set[str]:
     """Return the topics of the tables that are recorded now."""
-    return {table.topic for table in recorded_tables(connection, schema) if table.is_recorded and table.topic}
+    return {table.topic for table in recorded_tables(connection, schema) if table.is_recorded}
 
 
 def table_of_topic(connection: Any, schema: str, topic: str) -> RecordedTable | None:
-    """Return the table that records into a topic, without its stored state. Inspects no other converted one."""
+    """Return the table that records into a topic, without its stored state. Inspects no other one."""
     for table in _defined(_rows(connection, schema, _DEFINED, topic)):
         if table.is_recorded:
             return table
-    unconverted = _unconverted(_rows(connection, schema, _UNCONVERTED))
-    return next((table for table in unconverted if table.topic == topic), None)
+    return None
 
 
 def open_writers(connection: Any, table: RecordedTable) -> set[str]:
@@ -224,8 +186,7 @@ def _rows(connection: Any, schema: str, query: LiteralString, topic: str | None 
 
 
 def _defined(rows: list[Any]) -> Iterator[RecordedTable]:
-    for topic, event_type, oid, recorder, name, successor, fault, fields, *details in rows:
-        members, new_partitions, cast_columns, is_renewable = details
+    for topic, event_type, oid, recorder, name, successor, fault, fields, members, new_partitions in rows:
         dropped = None
         if successor and oid is None:
             fault = "it was dropped and created again"
@@ -245,19 +206,11 @@ def _defined(rows: list[Any]) -> Iterator[RecordedTable]:
             fault=fault,
             dropped=dropped,
             new_partitions=new_partitions,
-            cast_columns=cast_columns,
-            is_renewable=is_renewable,
         )
 
 
 def _as_listed(column: str, field: str) -> str:
     return column if column == field else f"{column} AS {field}"
-
-
-def _unconverted(rows: list[Any]) -> Iterator[RecordedTable]:
-    for name, topic, recorder, oid, members, is_whole in rows:
-        fault = None if is_whole else "one of its triggers was dropped or disabled"
-        yield RecordedTable(name, topic, recorder=recorder, oid=oid, members=members, fault=fault)
 
 
 def _remembered(rows: list[Any], tables: list[RecordedTable]) -> Iterator[RecordedTable]:

@@ -156,8 +156,6 @@ class Snapshots:
         table = table_of_topic(connection, self._schema, topic)
         if table is None:
             raise Unreadable(f"topic {topic} has no recorded table")
-        if table.is_unconverted:
-            raise Unreadable(f"table {table.name} still has the triggers of 0.6.0")
         if table.fault and not table.dropped:
             raise Unreadable(f"table {table.name} is not recorded reliably, because {table.fault}")
         return table

@@ -23,8 +23,7 @@ def judge_status(facts: Facts) -> Status:
     foreign_streams = foreign.streams()
     queues = [*queue_backlogs(facts), *foreign.queues()]
     unknown = consumer_rules.unknown_topics(facts, consumers) - {topic_of(each.stream) for each in foreign_streams}
-    # A recording of version 0.6.0 loses its topic with its row trigger.
-    recorded = [each for each in outbox.tables if each.is_recorded and each.topic]
+    recorded = [each for each in outbox.tables if each.is_recorded]
     return Status(
         relays=outbox.relays,
         epoch=outbox.epoch,

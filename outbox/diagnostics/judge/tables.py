@@ -27,19 +27,6 @@ def table_problems(
             yield finding
 
 
-def cast_problem(table: RecordedTable) -> Finding:
-    """Report `RecordedTable.cast_columns`. Only the doctor does, because handlers may rely on such payloads."""
-    stop = f"SELECT outbox_stop_recording({_literal(table.name)}); "
-    return warning(
-        "table-unrecorded",
-        f"events of table {table.name} can have inexact values of {', '.join(table.cast_columns)}, because they use "
-        "the type's own cast to json; a value that the cast refuses, such as a PostGIS curve, fails its write",
-        "The remedy changes the payloads to the type's text form. Once all handlers accept that, and kept copies store "
-        f"the column as that type and not as JSON, restart the recording in one transaction{_call(table, stop)}. "
-        f"{_repair(table)}.",
-    )
-
-
 def _fault(table: RecordedTable, is_read: bool) -> Finding | None:
     if table.dropped:
         return error(
@@ -92,8 +79,7 @@ def _stale(table: RecordedTable, is_read: bool, readers: Readers) -> Finding | N
             "table-unrecorded",
             what,
             f"The automatic resync of {_consumers(stuck)} is not running. Check that the relay and the workers are "
-            "running and are newer than 0.7.0, read the relay's log, and run `outbox doctor` as the relay's role. "
-            f"With 0.7.0, run `{_record_rows(table)}`.",
+            "running, read the relay's log, and run `outbox doctor` as the relay's role.",
         )
     if awaiting:
         return warning("table-unrecorded", what, f"Wait for the automatic resync of {_consumers(awaiting)} to finish.")
@@ -123,17 +109,6 @@ def _impairment(table: RecordedTable) -> Finding | None:
     if table.is_state_hidden:
         what = f"copies of table {table.name} were not checked, because this role cannot read outbox_recordings"
         return warning("table-unrecorded", what, "Apply the output of `outbox roles`, or grant SELECT on that table.")
-    if table.is_unconverted:
-        what = f"table {table.name} still has the triggers of 0.6.0, which refuse changes to its listed columns"
-        return warning(
-            "table-unrecorded", what, "Call outbox_record_changes for it again, as the role that recorded it."
-        )
-    if not table.is_renewable:
-        return warning(
-            "table-unrecorded",
-            f"table {table.name} still has the trigger function of 0.7.0, which is not renewed after a migration",
-            f"As the role that recorded it, record it again{_call(table)}.",
-        )
     if table.slow:
         return warning(
             "table-unrecorded",
@@ -165,12 +140,10 @@ def _ended(table: RecordedTable, is_read: bool) -> Finding | None:
     return None
 
 
-def _call(table: RecordedTable, before: str = "") -> str:
-    if table.columns is None:
-        return " with outbox_record_changes"
+def _call(table: RecordedTable) -> str:
     arguments = ", ".join(map(_literal, (table.name, table.topic, table.type)))
     columns = f"ARRAY[{', '.join(map(_literal, table.columns))}]" if table.columns else "'{}'"
-    return f": `{before}SELECT outbox_record_changes({arguments}, {columns})`"
+    return f": `SELECT outbox_record_changes({arguments}, {columns})`"
 
 
 def _consumers(names: Sequence[str]) -> str:

@@ -66,13 +66,6 @@ def test_only_the_table_that_is_recorded_into_the_topic_is_its_source(one_databa
     assert not refusal(services, clone)
 
 
-def test_source_is_recognized_by_the_trigger_of_0_6_0(services):
-    services.store.execute("CREATE FUNCTION _outbox_changes_1() RETURNS trigger LANGUAGE plpgsql AS 'BEGIN END'")
-    trigger = "CREATE TRIGGER outbox_changes AFTER INSERT ON prices EXECUTE FUNCTION _outbox_changes_1('{}', 'product')"
-    assert "is the source" in refusal(services, PLAIN + trigger.format("products"))
-    assert not refusal(services, PLAIN + trigger.format("products2"))
-
-
 def test_events_wait_if_the_copy_becomes_the_source(one_database):
     services = one_database
     services.create()

@@ -76,8 +76,8 @@ def test_recorded_table_is_shown_under_its_topic(topic):
     assert "public.sales" not in "".join(sections.values())
 
 
-def test_recorded_table_with_unknown_columns_is_shown_without_them():
-    section = topic_sections(RecordedTableStatus("public.sales", "orders", None))["orders"]
+def test_recorded_table_with_no_columns_is_shown_without_them():
+    section = topic_sections(RecordedTableStatus("public.sales", "orders", []))["orders"]
     assert "public.sales" in section
     assert "Columns" not in section
 

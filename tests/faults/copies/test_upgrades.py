@@ -1,15 +1,19 @@
 """Copies and resyncs continue when an earlier release and the current code replace each other, and lose no live row."""
 
+import json
 import os
+import re
 import subprocess
 import sys
 
 import pytest
 
 from consumer.copies.phases import Phase
+from outbox.errors import SchemaError
 from outbox.postgres import schema as schemas
 from outbox.transport.copies import Differences
 from tests.faults.test_upgrade import release as release
+from tests.outbox.recorded_tables.database import LOSSY_TYPE
 from tests.support.paths import ROOT
 
 pytestmark = pytest.mark.long
@@ -283,3 +287,35 @@ def test_resync_for_a_migration_deletes_nothing_after_a_rollback(services, site)
     site.deploy(relay=OLD, worker=OLD)
     assert services.until_compared("restore").differences == Differences(kept=1)
     assert site.deleted_keys() == []
+
+
+@from_0_8_0
+def test_restarted_recording_repairs_a_rounded_copy_beside_the_release(services, site, release):
+    services.catalog.execute(f"{LOSSY_TYPE}; ALTER TABLE products ADD place spot DEFAULT 'exact'")
+    services.store.execute("ALTER TABLE prices ADD place text")
+    services.catalog.record(columns=["cents", "name", "place"])
+    # This is the definition that outbox_0021 leaves of an earlier recording.
+    services.catalog.execute("""
+        SET search_path = pg_catalog;
+        SELECT public._outbox_replace_recorder(
+            'products', public._outbox_body(relation, definition || '{"casts": ["place"]}'))
+        FROM public._outbox_definitions();
+        RESET search_path
+    """)
+    site.fill(relay=OLD, worker=OLD)
+    places = "SELECT array_agg(DISTINCT place) FROM prices"
+    assert services.store.value(places) == ["rounded"]
+
+    with pytest.raises(SchemaError) as refused:
+        schemas.upgrade(services.catalog.url, "outbox")
+    site.follow()
+    services.catalog.execute(re.search("`(BEGIN.*?)`", str(refused.value))[1])
+    schemas.upgrade(services.catalog.url, "outbox")
+    assert services.until_compared("restore").differences.different == ROWS
+    assert services.store.value(places) == ["exact"]
+
+    services.catalog.record(columns=["cents", "name", "place"])
+    site.follow()
+    assert run_released(release, services, "record-rows", "products", "--yes", "--rate=0").returncode == 0
+    findings = json.loads(run_released(release, services, "doctor", "--json").stdout)
+    assert [each["what"] for each in findings if each["code"] == "table-unrecorded"] == ["1 recorded table checked"]

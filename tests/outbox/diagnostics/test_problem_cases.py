@@ -248,7 +248,6 @@ CASES = {
         "conversion during the resync": (converted(compared(6, Progress("restore"))), "warning"),
         "conversion in one of several outboxes": (converted(compared(7, outboxes=["eu", "us"])), "error"),
         "refused renewal": (recorded_table(slow="the schema is frozen"), "warning"),
-        "trigger function of 0.7.0": (recorded_table(is_renewable=False), "warning"),
     },
     "copy-unsynced": {
         "equal": (copying(), None),

@@ -7,7 +7,6 @@ import pytest
 
 from outbox.cli.status_text import status_lines
 from outbox.diagnostics.models import RecordedTableStatus
-from outbox.store.recorded_tables import RecordedTable
 from tests.outbox.diagnostics.sites import overview, producer
 from tests.outbox.operations.status import command
 
@@ -32,14 +31,9 @@ def test_table_is_listed_from_before_its_first_event_until_it_is_stopped(harness
     assert json.loads(command(harness, "status", "--json").stdout)["recorded_tables"] == []
 
 
-def test_table_with_unknown_columns_is_listed_without_them():
-    [line] = table_lines(RecordedTableStatus("public.products", "catalog", None))
+def test_table_with_no_columns_is_listed_without_them():
+    [line] = table_lines(RecordedTableStatus("public.products", "catalog", []))
     assert line.endswith("topic catalog")
-
-
-def test_table_without_a_topic_is_not_listed():
-    table = RecordedTable("public.products", "", oid=1, fault="one of its triggers was dropped")
-    assert overview(producer(outbox={"tables": [table]})).status.recorded_tables == []
 
 
 def test_control_characters_in_names_are_escaped():

@@ -9,14 +9,13 @@ from concurrent.futures import ThreadPoolExecutor
 from typing import NamedTuple
 
 import pytest
-from psycopg.conninfo import make_conninfo
 
 from outbox.cli import app
 from outbox.diagnostics.judge.tables import table_problems
 from outbox.postgres import schema
 from outbox.store.recorded_tables import recorded_tables
 from pytest_outbox import new_database
-from tests.outbox.recorded_tables.database import PARTITIONED, PRODUCTS, connect, deleted, saved
+from tests.outbox.recorded_tables.database import PARTITIONED, PRODUCTS, connect, saved
 from tests.support import cached_cli
 from tests.support.waiting import eventually
 
@@ -91,18 +90,16 @@ HEALTHY = {
     "partitioned": Case(PARTITIONED, ("note", "cents"), rows="(1, 100, 'a'), (11, 200, 'b')"),
     "deferrable_key": Case("CREATE TABLE products (id int PRIMARY KEY DEFERRABLE, cents int)"),
 }
-BROKEN = {
+#: These are converted, and keep their faults.
+FAULTY = {
     "changed_key": Case(change="ALTER TABLE products DROP CONSTRAINT products_pkey, ADD PRIMARY KEY (id, cents)"),
     "swapped": Case(change=f"ALTER TABLE products RENAME TO old; {PRODUCTS}"),
-    "disabled": Case(change="ALTER TABLE products DISABLE TRIGGER USER"),
-    "cascade": Case(columns=("cents", "note"), change="ALTER TABLE products DROP note CASCADE"),
-    "recreated": Case(change=f"DROP TABLE products CASCADE; {PRODUCTS}"),
 }
 
 
-def install_release(url, revision=RELEASED_REVISION):
+def install_release(url, revision=RELEASED_REVISION, since=None):
     """Run the migrations up to a revision, by default that of 0.6.0."""
-    statements = schema.upgrade_statements("outbox")
+    statements = schema.upgrade_statements("outbox", since=since)
     later = schema.upgrade_statements("outbox", since=revision)
     assert statements[-len(later) :] == later
     with connect(url) as db:
@@ -131,8 +128,7 @@ def written_events(db, topic, case):
 
 
 def problem(db, topic):
-    """Find the table by its schema, because a CASCADE has dropped the only record of the topic."""
-    [table] = [table for table in recorded_tables(db, "public") if table.name.startswith(f"{topic}.")]
+    [table] = [table for table in recorded_tables(db, "public") if table.topic == topic]
     return list(table_problems([table], read_topics={topic}))
 
 
@@ -178,7 +174,7 @@ def upgraded(new_role, postgres_url):
         install_release(url)
         owner = new_role()
         allow_recording(db, owner)
-        for topic, case in (HEALTHY | BROKEN).items():
+        for topic, case in (HEALTHY | FAULTY).items():
             create(db, topic, case, owner)
         events = {topic: written_events(db, topic, case) for topic, case in HEALTHY.items()}
         schema.upgrade(url, "outbox")
@@ -202,7 +198,7 @@ def test_converted_table_has_the_same_events_and_role_and_allows_a_type_change(u
         db.execute(f"INSERT INTO {table} VALUES {case.rows}")
 
 
-@pytest.mark.parametrize("topic", BROKEN)
+@pytest.mark.parametrize("topic", FAULTY)
 def test_broken_recording_is_reported_until_it_is_repaired(upgraded, topic):
     db, owner, _ = upgraded
     table = f"{topic}.products"
@@ -218,38 +214,6 @@ def test_broken_recording_is_reported_until_it_is_repaired(upgraded, topic):
     record_rows(db, table)
     assert db.take_events() == [saved("[1,100]" if topic == "changed_key" else 1, 100)]
     assert not problem(db, topic)
-
-
-def test_table_of_another_role_keeps_working_until_that_role_converts_it(new_role, empty_database_url):
-    migrator = new_role()
-    owner = new_role()
-    migrator_url = make_conninfo(empty_database_url, user=migrator, password=migrator)
-    with connect(empty_database_url, autocommit=True) as db:
-        db.execute(f"GRANT CREATE ON SCHEMA public TO {migrator}")
-        install_release(migrator_url)
-        allow_recording(db, owner)
-        create(db, "own", Case(), migrator)
-        create(db, "other", Case(), owner)
-        function = db.value(TRIGGER_FUNCTION, ("other.products",))
-        events = written_events(db, "other", Case())
-
-        schema.upgrade(migrator_url, "outbox")
-        assert not problem(db, "own")
-        db.execute("ALTER TABLE own.products ALTER cents TYPE bigint")
-        assert db.value(TRIGGER_FUNCTION, ("other.products",)) == function
-        assert written_events(db, "other", Case()) == events
-        db.execute("INSERT INTO other.products VALUES (1, 100)")
-        record_rows(db, "other.products")
-        assert db.take_events() == [saved(1, 100), saved(1, 100)]
-        assert problem(db, "other")
-
-        db.execute(f"SET ROLE {owner}")
-        db.record("other.products", topic="other")
-        db.execute("RESET ROLE")
-        record_rows(db, "other.products")
-        assert not problem(db, "other")
-        db.execute("ALTER TABLE other.products ALTER cents TYPE bigint; DELETE FROM other.products")
-        assert db.take_events() == [saved(1, 100), deleted(1)]
 
 
 @pytest.mark.parametrize("revision", [RELEASED_REVISION, "outbox_0018"], ids=["0.6.0", "0.7.0"])
@@ -292,17 +256,3 @@ def test_no_write_fails_or_is_missed_during_the_upgrade(empty_database_url, revi
             assert recorded == list(range(commits[topic] + 1))
             assert not problem(db, topic)
             db.execute(f"ALTER TABLE {topic}.products ALTER cents TYPE int")
-
-
-def test_default_privileges_lose_the_trigger_function_of_an_unconverted_table(new_role, empty_database_url):
-    """That function records events as its owner, for whatever table it is attached to."""
-    anon = new_role()
-    install_release(empty_database_url)
-    with connect(empty_database_url, autocommit=True) as db:
-        db.execute(f"ALTER DEFAULT PRIVILEGES GRANT ALL ON FUNCTIONS TO {anon}")
-        create(db, "disabled", BROKEN["disabled"], db.info.user)
-        function = db.value(TRIGGER_FUNCTION, ("disabled.products",))
-        can_execute = "SELECT has_function_privilege(%s, %s::oid, 'EXECUTE')"
-        assert db.value(can_execute, (anon, function))
-        schema.upgrade(empty_database_url, "outbox")
-        assert db.value(can_execute, (anon, function)) is False

@@ -2,19 +2,16 @@
 
 # ruff: noqa: S608 - the statements are composed of constants
 
-import re
 import secrets
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
-from psycopg.conninfo import make_conninfo
 
 from outbox.errors import SchemaError
 from outbox.postgres import schema
-from outbox.store.recorded_tables import recorded_tables
-from tests.outbox.recorded_tables.database import LOG_DDL, PRODUCTS, connect, deleted, saved
+from tests.outbox.recorded_tables.database import PRODUCTS, connect, saved
 from tests.outbox.recorded_tables.test_conversion import HEALTHY, create, install_release, written_events
-from tests.outbox.recorded_tables.test_renewal import BODY, RENAME, is_write_slow
+from tests.outbox.recorded_tables.test_renewal import BODY, RENAME
 from tests.support.waiting import eventually
 
 pytestmark = pytest.mark.long
@@ -85,7 +82,7 @@ def test_upgrade_waits_for_a_write_that_has_renewed_the_function(db):
         finally:
             writer.commit()
         upgrade.result()
-    assert [table.is_renewable for table in recorded_tables(db, "public")] == [True]
+    assert "_outbox_digest" in db.value(BODY)
 
 
 def test_record_rows_asks_for_the_migration(db):
@@ -93,29 +90,6 @@ def test_record_rows_asks_for_the_migration(db):
     db.record()
     with pytest.raises(SchemaError, match="outbox migrate"):
         db.record_rows()
-
-
-def test_table_that_cannot_be_converted_records_as_fast_and_without_ddl(empty_database_url):
-    migrator, owner = (f"{name}_{secrets.token_hex(4)}" for name in ("migrator", "owner"))
-    as_migrator = make_conninfo(empty_database_url, user=migrator)
-    with connect(empty_database_url, autocommit=True) as db:
-        db.execute(f"CREATE ROLE {migrator} LOGIN; CREATE ROLE {owner}; GRANT ALL ON SCHEMA public TO PUBLIC")
-        install_release(as_migrator, RELEASED_REVISION)
-        db.execute(f"GRANT ALL ON outbox, outbox_recordings TO {owner}; SET ROLE {owner}; {PRODUCTS}")
-        db.record()
-        db.execute("RESET ROLE")
-        schema.upgrade(as_migrator, "outbox")
-        assert not is_write_slow(db, "INSERT INTO products VALUES (1, 1)")
-
-        db.execute(f"{RENAME}; {LOG_DDL}")
-        db.execute("INSERT INTO products VALUES (1, 1); TRUNCATE products")
-        db.maintain()
-        assert db.take_events() == [saved(1, 1), deleted(1)]
-        assert db.take_ddl() == []
-        [problem] = db.problems()
-        db.execute(re.search("`(SELECT .*?)`", problem.do)[1])
-        assert db.problems() == []
-        assert not is_write_slow(db, "INSERT INTO products VALUES (1, 1)")
 
 
 def test_relay_with_the_earlier_privileges_can_note_a_migration(db):
