@@ -11,7 +11,7 @@ from outbox.errors import SchemaError
 from outbox.postgres import schema
 from pytest_outbox import new_database
 from tests.docs.test_tables_page import create_alembic_project
-from tests.outbox.recorded_tables.database import connect
+from tests.outbox.recorded_tables.database import PRODUCTS, connect
 from tests.outbox.recorded_tables.test_conversion import install_release
 from tests.support import forkserver
 from tests.support.django_project import DjangoProject
@@ -63,15 +63,22 @@ def is_exact(db, field):
 
 
 @pytest.mark.parametrize(
-    "revisions",
-    [["outbox_0016"], ["outbox_0018"], ["outbox_0018", "outbox_0021"]],
-    ids=["0.6.0", "0.7.0", "0.8.0"],
+    ("revisions", "has_second_table"),
+    [
+        pytest.param(["outbox_0016"], False, id="0.6.0"),
+        pytest.param(["outbox_0016"], True, id="0.6.0, partly converted by the failed migration"),
+        pytest.param(["outbox_0018"], False, id="0.7.0"),
+        pytest.param(["outbox_0018", "outbox_0021"], False, id="0.8.0"),
+    ],
 )
-def test_generated_column_keeps_the_payloads(geometry_server, revisions):
+def test_generated_column_keeps_the_payloads(geometry_server, revisions, has_second_table):
     server_url, create_type = geometry_server
     with new_database(server_url) as url, connect(url, autocommit=True) as db:
         install_release(url, revisions[0])
         db.execute(f"{create_type}; {ROUTES}")
+        if has_second_table:
+            db.execute(PRODUCTS)
+            db.record()
         for later in revisions[1:]:
             install_release(url, later, since=revisions[0])
         before = payloads(db)
