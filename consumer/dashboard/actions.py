@@ -8,9 +8,9 @@
   recognize it.
 * The URL of the page that offered the action travels as ``back``, through the confirmation, to the redirect.
 
-In the browser, ``forms.js`` ignores the second click on a form, and the animation ``appearing`` of ``style.css`` keeps
-it from the next page. That needs the form to be inside ``main``, with an ID that changes with its
-target, so that a refresh replaces it.
+In the browser, ``forms.js`` ignores the second click of a double click. If that click reaches the next page instead,
+the animation ``appearing`` of ``style.css`` ignores it there. A form must therefore be inside ``main``, with an ID that
+changes with its target, so that a refresh replaces it.
 """
 
 from __future__ import annotations

@@ -95,7 +95,7 @@ def register_status_pages(app: Flask, cache: StatusCache, databases: ConsumerDat
             if result.error:
                 errors.append(f"Cannot read the status from PostgreSQL: {result.error}")
             elif queue and result.value and result.value.found.status.redis_error:
-                errors.append(f"Cannot read Redis: {result.value.found.status.redis_error}")
+                errors.append(result.value.found.status.redis_error)
         return [plain(error) for error in errors]
 
     @app.get("/doctor")

@@ -21,6 +21,7 @@ from consumer.processing.outcomes import JOB_STATUS
 from outbox.envelope import QUEUE_PREFIX
 from outbox.store import Store
 from outbox.text.counts import LowerBound
+from outbox.transport import JobState
 
 #: The statuses in which a job can be cancelled, in the order in which a job passes through them.
 CANCELLABLE: Final = ("delayed", "ready", "waiting")
@@ -133,16 +134,16 @@ def select(
         recorded = read_outbox(connection, store, admin.lists, queue, wanted.type, wanted.recorded_by)
     found: dict[str, tuple[str, str]] = {}
     # A job that has become ready since the confirmation was not counted among the ready ones.
-    entered_by_ms = None if "delayed" in statuses else wanted.added_by_ms
+    ready_by_ms = None if "delayed" in statuses else wanted.added_by_ms
     for status in statuses:
-        types = admin.lists.bulk.types(queue, status, wanted.added_by_ms, entered_by_ms)
+        types = admin.lists.bulk.types(queue, status, wanted.added_by_ms, ready_by_ms)
         found.update((job_id, (type, status)) for job_id, type in types.items() if wanted.type in (None, type))
     outcomes = admin.outcomes(queue, found.keys() | recorded.jobs.keys())
     leftovers = [job_id for job_id in found if JOB_STATUS.get(outcomes.get(job_id)) == "cancelled"]
     unlisted = {job_id: job for job_id, job in recorded.jobs.items() if job_id not in found and job_id not in outcomes}
-    if entered_by_ms is not None:
+    if ready_by_ms is not None:
         unlisted = {job_id: (type, status) for job_id, (type, status) in unlisted.items() if status != "delayed"}
-    found |= _with_status_in_redis(admin, queue, unlisted, entered_by_ms)
+    found |= _with_status_in_redis(admin, queue, unlisted, ready_by_ms)
     consumer = admin.ledger_name(queue)
     jobs = {job_id: (consumer, *job) for job_id, job in found.items() if job_id not in outcomes}
     through = 0
@@ -160,21 +161,27 @@ def select(
 
 
 def _with_status_in_redis(
-    admin: JobAdmin, queue: str, jobs: dict[str, tuple[str, str]], entered_by_ms: int | None
+    admin: JobAdmin, queue: str, jobs: dict[str, tuple[str, str]], ready_by_ms: int | None
 ) -> dict[str, tuple[str, str]]:
     """Correct the statuses of the `OutboxJobs` that are published. Redis marks one whose data it lost as failed.
 
-    Omit a job that Redis had with another status at `entered_by_ms`.
+    Omit a job that Redis still had as delayed at `ready_by_ms`.
     """
-    bound = None if entered_by_ms is None else datetime.fromtimestamp(entered_by_ms / 1000, UTC)
+    bound = None if ready_by_ms is None else datetime.fromtimestamp(ready_by_ms / 1000, UTC)
     corrected = dict(jobs)
     for batch in _batches(list(jobs)):
         for state in admin.lists.bulk.states(queue, list(map(str, batch))):
-            if bound and state.added_at and state.since and state.added_at <= bound < state.since:
+            is_unclaimed_since_delay = state.due_at and not state.by
+            if bound and is_unclaimed_since_delay and _spans(state, bound):
                 del corrected[str(state.id)]
             elif state.status in ("delayed", "ready", "running", "completed"):
                 corrected[str(state.id)] = type_of(state), state.status
     return corrected
+
+
+def _spans(state: JobState, time: datetime) -> bool:
+    """Whether a job was in Redis at `time`, and its status has changed since."""
+    return bool(state.added_at and state.since and state.added_at <= time < state.since)
 
 
 def _batches(ids: Sequence[str]) -> Iterator[list[uuid.UUID]]:

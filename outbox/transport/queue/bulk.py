@@ -40,15 +40,15 @@ class BulkJobs:
         return int(float(self._scripts.on_queue(next(iter(self.streams(queue))), INSPECT, "state")[-1]))
 
     def types(
-        self, queue: str, status: str, added_by_ms: int | None = None, entered_by_ms: int | None = None
+        self, queue: str, status: str, added_by_ms: int | None = None, ready_by_ms: int | None = None
     ) -> dict[str, str]:
         """Return the type of each job that has a status, by ID. Each outbox's jobs are in listing order.
 
         Args:
             added_by_ms: Omit jobs that were enqueued after this result of `now_ms`.
-            entered_by_ms: Omit jobs that got the status after this result of `now_ms`.
+            ready_by_ms: Omit jobs that were still delayed at this result of `now_ms`.
         """
-        bounds = ["" if bound is None else bound for bound in (added_by_ms, entered_by_ms)]
+        bounds = ["" if bound is None else bound for bound in (added_by_ms, ready_by_ms)]
         types: dict[str, str] = {}
         for stream in self.streams(queue):
             for priority in ("high", "normal", "low") if status == "ready" else ("",):

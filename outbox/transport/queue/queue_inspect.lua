@@ -13,7 +13,7 @@
 -- 'jobs'   ARGV[2] status, ARGV[3] limit, ARGV[4] offset. Returns a list in the format of 'job'.
 -- 'summaries'  ARGV[2…] IDs. Like 'jobs', without the fields that may be large.
 -- 'types'  ARGV[2] status, ARGV[3] priority of ready jobs, ARGV[4] offset from the tail, ARGV[5] limit, ARGV[6] latest
---          enqueue time, ARGV[7] latest status change (each '' for any). The offset and limit apply only to ready
+--          enqueue time, ARGV[7] latest promotion (each '' for any). The offset and limit apply only to ready
 --          and delayed jobs. Returns {1 if there may be more, IDs, their types}, as JSON arrays ({} if empty), which
 --          clients parse fastest.
 
@@ -30,14 +30,15 @@ end
 
 if ARGV[1] == 'types' then
   local status, last, limit = ARGV[2], -1 - ARGV[4], tonumber(ARGV[5])
-  local added_by, entered_by = tonumber(ARGV[6]), tonumber(ARGV[7])
+  local added_by, ready_by = tonumber(ARGV[6]), tonumber(ARGV[7])
   local chunk = status == 'ready' and call('LRANGE', list_of(ARGV[3]), last - limit + 1, last)
     or status == 'delayed' and call('ZRANGE', delayed, last - limit + 1, last)
   local ids, types, count, pcall = {}, {}, 0, redis.pcall
   for _, id in ipairs(chunk or unqueued(status)) do  -- runs for every job of a backlog, so it avoids function calls
-    local found = pcall('HMGET', job .. id, ':status', ':added', 'type', ':since')
-    local is_later = added_by and (tonumber(found[2]) or 0) > added_by
-      or entered_by and (tonumber(found[4]) or 0) > entered_by
+    local found = pcall('HMGET', job .. id, ':status', ':added', 'type', ':due', ':since', ':by')
+    -- A delayed job stays so until a worker promotes it. Once it has been claimed, ':since' no longer says when.
+    local promoted = tonumber(found[4]) and tonumber(found[6] and found[4] or found[5])
+    local is_later = added_by and (tonumber(found[2]) or 0) > added_by or ready_by and (promoted or 0) > ready_by
     if found[1] == status and #id == 36 and not is_later then
       count = count + 1
       ids[count], types[count] = id, found[3] or ''

@@ -271,7 +271,7 @@ def test_job_that_was_delayed_at_the_confirmation_is_not_among_the_ready_ones(
     server = mailer.stack.enter_context(redis.Redis.from_url(mailer.servers[1]))
     [key] = server.keys(f"{mailer.prefix}*:job:{later.id}")
     if is_overdue:  # it stays delayed while no worker runs
-        server.hset(key, ":due", 0)
+        server.hset(key, ":due", 1)
         monkeypatch.setattr("consumer.operations.jobs.outbox_jobs._status", lambda *_: "ready")
     browser = mailer.client()
     cancel = form(browser.get("/jobs/mail/cancel?status=ready"), "Cancel 2 jobs")
@@ -282,6 +282,20 @@ def test_job_that_was_delayed_at_the_confirmation_is_not_among_the_ready_ones(
     server.hset(key, mapping={":status": "ready", ":since": int(time.time() * 1000)})
     assert messages(cancel.send(browser))[0] == "1 job cancelled."
     assert [mailer.status(ready), mailer.status(later.id)] == ["cancelled", "ready"]
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("was_delayed", [False, True])
+def test_counted_job_is_cancelled_after_a_worker_has_handed_it_back(mailer, was_delayed):
+    [job_id] = mailer.enqueue("send_receipt")
+    browser = mailer.client()
+    with redis.Redis.from_url(mailer.servers[1]) as server:
+        [key] = server.keys(f"{mailer.prefix}*:job:{job_id}")
+        if was_delayed:
+            server.hset(key, ":due", 1)
+        cancel = form(browser.get("/jobs/mail/cancel?status=ready"))
+        server.hset(key, mapping={":by": "a worker", ":since": int(time.time() * 1000) + 1})
+    assert messages(cancel.send(browser)) == ["1 job cancelled."]
 
 
 @pytest.mark.long
