@@ -18,6 +18,7 @@ import re
 import secrets
 import shutil
 import tempfile
+import unittest
 import warnings
 from collections import Counter
 from collections.abc import Callable, Iterator
@@ -448,9 +449,10 @@ def pytest_runtest_protocol() -> Iterator[None]:
 
 
 @pytest.hookimpl(hookwrapper=True)
-def pytest_fixture_setup(fixturedef: pytest.FixtureDef[Any]) -> Iterator[None]:
-    """Keep the idempotency keys of a shared fixture apart from those of the test that happens to run first."""
-    with nullcontext() if fixturedef.scope == "function" else _new_test():
+def pytest_runtest_call(item: pytest.Item) -> Iterator[None]:
+    """Keep a `TestCase`'s idempotency keys apart from those of `setUpClass` and `setUpModule`, as unittest does."""
+    is_test_case = isinstance(getattr(item, "instance", None), unittest.TestCase)
+    with _new_test() if is_test_case else nullcontext():
         yield
 
 

@@ -14,11 +14,12 @@ from weakref import WeakKeyDictionary
 
 #: An ID for each result object of unittest. Keys can outlast a run in a database file, so the IDs are random.
 _run_ids: Final = WeakKeyDictionary[object, uuid.UUID]()
+_django_ids: Final[dict[int, tuple[object, uuid.UUID]]] = {}
 
 
 def running_test(connection: object) -> str | None:
     """Return the ID of the test that uses this SQLite connection, or None if no test is running."""
-    return _pytest_test() or _unittest_test() or _django_test_database(connection)
+    return _pytest_test() or _unittest_test() or _django_test(connection)
 
 
 def _pytest_test() -> str | None:
@@ -38,18 +39,27 @@ def _unittest_test() -> str | None:
     return None
 
 
-def _django_test_database(connection: object) -> str | None:
-    """Return the database's name if it is Django's test database, whose migrations run before the first test."""
-    if "django.db" not in sys.modules:
+def _django_test(connection: object) -> str | None:
+    """Return an ID if Django's test environment is set up, and this is its test database.
+
+    This covers data migrations, which precede the first test, and Django's runner with results of another class.
+    """
+    utils = sys.modules.get("django.test.utils")
+    if utils is None or not hasattr(utils._TestState, "saved_data") or not _is_django_test_database(connection):
         return None
-    from django.conf import settings
+    from django.core import mail
+
+    # Django gives each test a new list. Keeping the lists prevents the reuse of their addresses.
+    mailbox = getattr(mail, "outbox", None)
+    _, test_id = _django_ids.setdefault(id(mailbox), (mailbox, uuid.uuid4()))
+    return str(test_id)
+
+
+def _is_django_test_database(connection: object) -> bool:
     from django.db import connections
 
-    if not settings.configured:
-        return None
     for django in connections.all(initialized_only=True):
         if django.connection is connection:
             test_name = django.creation._get_test_db_name()  # type: ignore[attr-defined]  # private
-            if django.settings_dict["NAME"] == test_name:
-                return str(test_name)
-    return None
+            return bool(django.settings_dict["NAME"] == test_name)
+    return False

@@ -107,6 +107,27 @@ class Orders(unittest.IsolatedAsyncioTestCase):
 
     test_four = test_three
 """
+_XML_RUNNER = """
+import unittest
+from django.test.runner import DiscoverRunner
+
+class Runner(DiscoverRunner):
+    def run_suite(self, suite):  # like unittest-xml-reporting, it does not register its result
+        result = suite.run(unittest.TestResult())
+        print(f"Ran {result.testsRun} tests", result.errors, result.failures)
+        return result
+"""
+_SHARED_DATABASE = """
+import django, django.test
+from django.conf import settings
+settings.DATABASES["default"].update(NAME="shared.db", TEST={"NAME": "shared.db"})
+django.setup()
+from shop.services import with_django
+try:
+    with_django()
+except TypeError as error:
+    print(error)
+"""
 _OTHER_RUNNER = """
 import os, sqlite3
 from outbox.testing import capture
@@ -163,6 +184,7 @@ def run_in_project(directory: Path, *arguments: str) -> str:
         "shop/tests.py": _DJANGO_TESTS,
         "test_units.py": _UNIT_TESTS,
         "server.py": _SERVER,
+        "xml_runner.py": _XML_RUNNER,
     }
     for name, text in files.items():
         (directory / name).write_text(text)
@@ -184,6 +206,7 @@ def run_in_project(directory: Path, *arguments: str) -> str:
     [
         ("django test shop", "Ran 4 tests"),
         ("django test shop --parallel 2", "Ran 4 tests"),
+        ("django test shop --testrunner xml_runner.Runner", "Ran 4 tests"),
         ("unittest test_units", "Ran 4 tests"),
         ("pytest test_units.py -n 1", "4 passed"),
     ],
@@ -197,6 +220,11 @@ def test_another_runner_needs_capture(tmp_path: Path) -> None:
     refusal, captured = run_in_project(tmp_path, "-c", _OTHER_RUNNER).splitlines()
     assert "capture()" in refusal
     assert captured == "True False 2"
+
+
+@pytest.mark.long
+def test_server_that_shares_its_database_with_the_tests_is_refused(tmp_path: Path) -> None:
+    assert "SQLite works only in" in run_in_project(tmp_path, "-c", _SHARED_DATABASE)
 
 
 @pytest.mark.long
@@ -238,7 +266,7 @@ def test_autocommit_is_refused_as_in_production(kind: str) -> None:
     run_on(kind, MEMORY, scenario, autocommit=True)
 
 
-@pytest.fixture
+@pytest.fixture(scope="module")
 def connection_with_a_key() -> Iterator[sa.Connection]:
     with sa.create_engine(MEMORY).connect() as connection:
         assert first_time(connection, "requests", 1)
