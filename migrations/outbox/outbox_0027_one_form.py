@@ -68,14 +68,19 @@ CONVERT_FUNCTIONS = """
     $convert_functions$
 """
 
-#: The recordings that need their owner. start is the call that repeats one, if it is known.
+#: The recordings that need their owner. start is the call that repeats one, if it is known. successor is another
+#: table that has taken an earlier name of the recorded one, and may have replaced it.
 #:
 #: A recorder of outbox_0016 belongs to the table that has its triggers, or else to the table that its comment names.
 #: Its key and payload functions depend on the columns that they read.
 REFUSED = """
     SELECT relation, owner, cast_columns, 'the trigger function of 0.7.0, which this role cannot replace' AS form,
            format('SELECT {s}.outbox_record_changes(%L, %L, %L, %L);',
-               relation, definition ->> 'topic', definition ->> 'type', fields) AS start
+               relation, definition ->> 'topic', definition ->> 'type', fields) AS start,
+           (SELECT min(name) FROM jsonb_array_elements_text(definition -> 'names') AS name, parse_ident(name) AS parts
+            JOIN pg_namespace n ON nspname = parts[1]::name
+            JOIN pg_class c ON relnamespace = n.oid AND relname = parts[2]::name AND relkind IN ('r', 'p')
+            WHERE c.oid <> relation) AS successor
     FROM {s}._outbox_definitions(), {s}._outbox_narrow_casts(relation, definition) AS narrowed, LATERAL (
         SELECT string_agg(DISTINCT quote_ident(name), ', ') FILTER (WHERE narrowed -> 'casts' ? listed),
                coalesce(array_agg(concat(name, ' AS ' || nullif(field, name)) ORDER BY place)
@@ -89,7 +94,7 @@ REFUSED = """
                FROM pg_depend JOIN pg_proc p ON (classid, objid) = (p.tableoid, p.oid)
                JOIN pg_attribute ON (attrelid, attnum) = (refobjid, refobjsubid)
                WHERE refobjid = c.oid AND proname ~ '^_outbox_(key|payload)__' AND {s}._outbox_has_json_cast(atttypid)),
-           'the triggers of 0.6.0, which are disabled or incomplete, or which this role cannot replace', NULL
+           'the triggers of 0.6.0, which are disabled or incomplete, or which this role cannot replace', NULL, NULL
     FROM ({earliest_recorders}) recorder JOIN pg_class c ON relkind IN ('r', 'p') AND coalesce(
         c.oid = (SELECT min(tgrelid) FROM pg_trigger
                  WHERE tgfoid = recorder.oid AND tgparentid = 0 AND tgname IN ('outbox_changes', 'outbox_truncate')),
@@ -123,7 +128,7 @@ REFUSE = """
             END IF;
             opening := format('BEGIN; SET LOCAL ROLE %s;', recording.owner);
             stop := format('SELECT {s}.outbox_stop_recording(%L);', recording.relation);
-            start := coalesce(recording.start, 'YOUR_CALL;');
+            start := coalesce(CASE WHEN recording.successor IS NULL THEN recording.start END, 'YOUR_CALL;');
             IF can_restart IS NOT TRUE THEN
                 remedy := format(
                     'stop its writers, run `%1$s %2$s COMMIT;`, migrate again, and only then run `%1$s %3$s COMMIT;`',
@@ -133,7 +138,11 @@ REFUSE = """
             ELSE
                 remedy := format('run `%s %s COMMIT;` and migrate again', opening, start);
             END IF;
-            IF recording.start IS NULL THEN
+            IF recording.successor IS NOT NULL THEN
+                remedy := remedy || format(
+                    '. Replace YOUR_CALL with your SELECT outbox_record_changes(...) for the current source, which '
+                    'may be %s, because that has taken an earlier name of this table', recording.successor);
+            ELSIF recording.start IS NULL THEN
                 remedy := remedy || '. Replace YOUR_CALL with your SELECT outbox_record_changes(...) for this table';
             END IF;
             problems := problems || format('Table %s %s. To convert it, %s.', recording.relation, cause, remedy);
@@ -289,7 +298,7 @@ def upgrade(schema: str) -> None:
     convert_triggers = (
         CONVERT_TRIGGERS.replace("{lock_all}", first_conversion.LOCK_ALL)
         .replace("{convert_all}", first_conversion.CONVERT)
-        .replace("{converts_one}", "false")
+        .replace("{converts_one}", "false")  # convert all in this transaction
         .replace("{convertible}", first_conversion.CONVERTIBLE)
     )
     statements = [

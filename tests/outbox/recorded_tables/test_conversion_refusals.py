@@ -114,6 +114,22 @@ def test_cast_is_refused_until_the_remedy(site, recorded, revision, upgrade):
         assert site.db.value("SELECT changed FROM outbox_recordings WHERE topic = 'own'")  # they resync
 
 
+def test_remedy_does_not_record_a_table_that_was_swapped_out(site):
+    site.install(V0_7)
+    create(site.db, "own", SPOTS, site.migrator)
+    site.install(V0_8)
+    site.db.execute("ALTER TABLE own.products RENAME TO retired")
+    site.db.execute("CREATE TABLE own.products (LIKE own.retired INCLUDING ALL)")
+    site.db.execute(f"ALTER TABLE own.products OWNER TO {site.migrator}")
+
+    message = site.refusal()
+    assert "may be own.products" in message
+    site.follow(
+        message.replace("YOUR_CALL;", "SELECT outbox_record_changes('own.products', 'own', 'product', '{cents}');")
+    )
+    assert site.write("own", "exact") == saved(1, "exact")
+
+
 @pytest.mark.parametrize(("recorded", "revision"), HISTORIES)
 def test_table_of_another_role_is_refused_until_the_remedy(site, recorded, revision):
     site.install(recorded)
