@@ -120,7 +120,7 @@ tests:
     input_series:
       - {series: 'outbox_problems{code="consumer-failing", level="error", consumer="wallet", instance="a"}', values: '1x10'}
       - {series: 'outbox_problems{code="consumer-failing", level="error", consumer="wallet", instance="b"}', values: '1x10'}
-      - {series: 'outbox_problems{code="consumer-outdated", level="error", consumer="audit"}', values: '2x10'}
+      - {series: 'outbox_problems{code="outbox-refused", level="error", consumer="audit"}', values: '2x10'}
       - {series: 'outbox_problems{code="table-unrecorded", level="error"}', values: '1x10'}
     alert_rule_test:
       - eval_time: 6m
@@ -133,9 +133,9 @@ tests:
       - eval_time: 6m
         alertname: OutboxStatusError
         exp_alerts:
-          - exp_labels: {severity: critical, code: consumer-outdated, consumer: audit}
+          - exp_labels: {severity: critical, code: outbox-refused, consumer: audit}
             exp_annotations:
-              summary: The status reports consumer-outdated for consumer audit
+              summary: The status reports outbox-refused for consumer audit
               description: "To see the problem and its remedy, run: outbox status"
           - exp_labels: {severity: critical, code: table-unrecorded}
             exp_annotations:

@@ -93,7 +93,7 @@ class KeyVersion:
 
     Attributes:
         type: The event type whose versions are compared, or None if they span types.
-        event_id: The event that set it. None if an operator or an earlier release did.
+        event_id: The event that set it. None if the version was stored without one, as by an operator.
         recorded_at: When that event was recorded, by the producer's clock. Without an event, when the version was set.
         is_reused: Whether the consumer has seen a reused version, and has applied no later event.
         skipped: The first and last version of each range that an operator has skipped.

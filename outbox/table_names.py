@@ -3,8 +3,8 @@
 import re
 from typing import Final
 
-#: Begins the comment of each table that a release after 0.7.0 adds. An earlier release, which does not know the table's
-#: name, recognizes it by this text, so it must never change. A new public function has it in its body.
+#: Begins the comment of each new table. After a rollback, a release that does not know the table's name recognizes it
+#: by this text, so it must never change. A new public function has it in its body.
 MANAGED_MARK: Final = "Managed by outbox-consumer"
 
 MANAGED_TABLES = re.compile(

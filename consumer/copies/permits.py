@@ -22,7 +22,7 @@ def refusal_to_write(*, is_workers_redis: bool = True, source: str = "", sender:
     Args:
         is_workers_redis: See `Site.is_workers_redis`. A worker verifies its own checkpoints instead.
         source: The identity of the outbox that filled the copy. Empty before the first page.
-        sender: That of the outbox that sent a page. Empty if its relay has version 0.7.0.
+        sender: That of the outbox that sent a page. Empty until a page has arrived.
     """
     if not is_workers_redis:
         return "other_redis"

@@ -58,7 +58,7 @@ class Phase(enum.Enum):
 
 
 class Resync(msgspec.Struct, frozen=True):
-    """A resync's purpose and position. Version 0.7.0 reads the same JSON.
+    """A resync's purpose and position. It is stored as JSON, which a worker of 0.8.0 also reads.
 
     Attributes:
         runner: Identifies the one process that advances it.
@@ -106,7 +106,7 @@ class Resync(msgspec.Struct, frozen=True):
     outboxes: list[str] = []
     shared_with: list[str] = []
     wait: str | None = None
-    detail: str | None = msgspec.field(default=None, name="delay")  # where 0.7.0 stores the whole sentence
+    detail: str | None = msgspec.field(default=None, name="delay")  # the whole sentence, if stored without `wait`
     is_stalled: bool = False
 
     @property

@@ -79,14 +79,13 @@ def check_key(layout: Layout, source: Recording | None) -> None:
 def listing_key(layout: Layout) -> str:
     """Return `Resync.key`.
 
-    Version 0.7.0 would sweep every row that is only in `ListedKeys`. The prefix makes it see another primary key, so
-    it starts such a resync again, and deletes nothing.
+    The prefix says that the listed keys are in `ListedKeys`. A worker of 0.8.0 stores the same text.
     """
     return f"listed {layout.key_identity}"
 
 
 def can_learn_identity(state: State, source: Recording) -> bool:
-    """Whether a copy that 0.7.0 filled lacks the identity of its source. The same epoch shows that it is this one."""
+    """Whether the stored outcome lacks the identity of its source. The same epoch shows that it is this one."""
     last = state.outcome
     if last is None or last.identity:
         return False
@@ -137,7 +136,7 @@ def _is_same_source(last: Resync, source: Recording) -> bool:
     """Whether a description can be compared with that of the last resync.
 
     `Resync.identity` names the database that sent the rows. If a worker had the wrong Redis, `source` or the
-    description in `last` is another database's, whose versions are unrelated. A relay of 0.7.0 gives no identity.
+    description in `last` is another database's, whose versions are unrelated. A stored resync may have no identity.
     """
     identities = {last.identity, last.source.identity, source.identity} - {""}
     return len(identities) <= 1
@@ -172,7 +171,7 @@ def _new(state: State, cause: Cause, layout: Layout, source: Recording, is_deplo
 
 def resumed(resync: Resync, layout: Layout, *, is_recent: bool) -> Resync:
     """Return an abandoned resync for a worker. That deletes nothing for a command, which nobody may be watching."""
-    has_same_key = resync.key in (listing_key(layout), layout.key_identity)  # the second is from 0.7.0
+    has_same_key = resync.key in (listing_key(layout), layout.key_identity)  # stored with or without the prefix
     if resync.cause == "command" or not has_same_key:
         resync = without_deleting(resync)
     if not (is_recent and has_same_key):

@@ -56,7 +56,6 @@ def readers(status: Status, topic: str) -> list[Reader]:
     """
     consumers = {consumer.name: consumer for consumer in status.consumers}
     names = {consumer.name for consumer in status.consumers if topic in consumer.topics}
-    names.update(status.outdated_consumers.get(topic, ()))
     streams = [stream for stream in status.streams if topic_of(stream.stream) == topic]
     names.update(group.name for stream in streams for group in stream.groups)
     if status.redis_error:
@@ -82,8 +81,8 @@ def _reader(consumer: ConsumerStatus, topic: str) -> Reader:
         note = f"{name} still has a group on this topic, but its last report does not list the topic."
         return Reader(name, "unsubscribed", [note])
     if consumer.handled_types is None or consumer.ignored_types is None:
-        note = f"The last report from {name} was written by version 0.5.0 or earlier, which lists no types."
-        return Reader(name, "old version", [note])
+        note = f"The last report from {name} lists no types. A running worker replaces it within seconds."
+        return Reader(name, "incomplete report", [note])
     doubt = ""
     notes = []
     if not (consumer.is_running and consumer.is_current):

@@ -265,7 +265,7 @@ class Retries(ConsumerQueries):
                 event_id = coalesce(f.event_id, (SELECT %(event_id)s::uuid WHERE NOT EXISTS (
                     SELECT FROM {{message_failures}} WHERE consumer = f.consumer AND event_id = %(event_id)s::uuid))),
                 type = %(type)s, key = %(key)s, version = %(version)s, dead_letter = %(dead_letter)s,
-                priority = %(priority)s,  -- an earlier release may have inserted the row without it
+                priority = %(priority)s,  -- the stored row may lack it
                 error_class = coalesce(%(error_class)s, error_class), error = coalesce(%(error)s, error),
                 causes = coalesce(%(causes)s::text[], causes), traceback = coalesce(%(traceback)s, traceback),
                 last_failed_at = CASE WHEN %(error)s::text IS NULL THEN last_failed_at ELSE clock_timestamp() END

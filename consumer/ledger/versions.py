@@ -5,8 +5,8 @@ Invariants:
 * A version is locked before the handler runs, and advanced in the same transaction as the effect.
 * Versions are locked in key order, so overlapping batches do not deadlock. While workers disagree about
   ``across_types``, a batch that is partly out of order can deadlock, and then runs again.
-* The columns that describe an event count only while ``event_version`` equals ``version``. Earlier releases and
-  operators change ``version`` alone.
+* The columns that describe an event count only while ``event_version`` equals ``version``. An operator can
+  change ``version`` alone, and a stored row may lack them.
 * With ``across_types``, an event advances both its key's `SHARED` row and its own type's row, and must be newer than
   the rows of all the sharing types. Workers with and without the option can therefore run together.
 

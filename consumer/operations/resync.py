@@ -92,7 +92,7 @@ class Resyncer:
             if clock.monotonic() >= deadline or stopping.wait(_POLL_SECONDS):
                 raise Unfinished(
                     f"no relay answers for a recorded table on topic {copy.topic}. Check the topic's name, that the "
-                    "producer has called outbox_record_changes, and that its relay is running and is newer than 0.6.0"
+                    "producer has called outbox_record_changes, and that its relay is running"
                 )
 
     def begin(

@@ -75,7 +75,7 @@ def find_unrestorable(
 def _may_have_set_version(event: VersionedEvent, entity: Entity, current: StoredVersion, *, is_missing: bool) -> bool:
     """Whether an event that `current` does not name has a version that was applied, and whose effect is still needed.
 
-    Earlier releases and operators store a version alone, which is no evidence against a stale event.
+    A version that is stored without its event, as by an operator, is no evidence against a stale event.
     """
     if event.version == current.version:
         return is_missing and not current.origin.event_id

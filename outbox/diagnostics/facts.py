@@ -220,7 +220,6 @@ class RedisFacts:
         published: The subscribed topics outside the outbox's batches that a relay has ever published, each with
             whether only other outboxes have.
         described: The other subscribed topics for which a relay has described a recorded table.
-        unnamed: The unnamed outbox's first streams of the topics that this named outbox publishes.
         foreign: None if they were not read.
     """
 
@@ -233,7 +232,6 @@ class RedisFacts:
     checkpoint_workers: Mapping[str, int] = field(default_factory=dict)
     published: Mapping[str, bool] = field(default_factory=dict)
     described: frozenset[str] = frozenset()
-    unnamed: States = field(default_factory=dict)
     losses: Sequence[LossFacts] = ()
     queues: Sequence[QueueState] | None = None
     foreign: ForeignFacts | None = None

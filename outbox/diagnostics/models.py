@@ -220,7 +220,6 @@ class Status:
             of which Redis has no stream. The topic of a recorded table is known before its first event.
         retention_seconds: The relay's OUTBOX_RETENTION_SECONDS. None if it cannot be read from Redis.
         outbox: The outbox's name, if it has one.
-        outdated_consumers: By topic, the running consumers whose version cannot read this named outbox.
         queues: The unfinished jobs of each queue, or None if Redis is unavailable.
         unrecorded_tables: By name, why the changes of a table that `outbox_record_changes` records can be missed.
         has_outbox: False if the database has only consumer tables. All streams are then foreign.
@@ -242,7 +241,6 @@ class Status:
     unknown_topics: list[str] = field(default_factory=list)
     retention_seconds: int | None = None
     outbox: str | None = None
-    outdated_consumers: dict[str, list[str]] = field(default_factory=dict)
     queues: list[QueueBacklog] | None = None
     unrecorded_tables: dict[str, str] = field(default_factory=dict)
     has_outbox: bool = True

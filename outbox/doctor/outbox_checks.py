@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, field
 from typing import Final
 
 from outbox.diagnostics.facts import OutboxFacts, is_server_error, relay_position
@@ -172,7 +172,7 @@ def check_groups(router: Router, progress: Sequence[GroupProgress], limits: Limi
                 f"Start the consumer to recreate the group. It has {backlog}, and the stream cannot be trimmed. If it "
                 f"no longer reads the topic, run `outbox drop-group {group.name} --topic {topic_of(group.stream)}`."
             )
-            yield group_missing(group.name, group.stream, _upgrade_advice(router, group.stream) + do)
+            yield group_missing(group.name, group.stream, do)
         elif group.events and group.silent_seconds >= limits.silent_seconds:
             yield warning(
                 "group-silent",
@@ -222,15 +222,9 @@ def _is_unpublished(head: StreamHead, marker: Marker | TransportError | None, ou
     return not is_server_error(marker) and relay_position(marker, outbox.groups.get(head.stream, {})) < head.seq
 
 
-def _upgrade_advice(router: Router, stream: str) -> str:
-    is_named = router.namespace.is_named(stream)
-    return "If `outbox status` reports consumer-outdated, upgrade that consumer. " if is_named else ""
-
-
 def _unread(router: Router, streams: Sequence[str], outbox: OutboxFacts) -> list[Finding]:
     states = [(topic_of(name), state) for name, state in router.look(streams).items() if isinstance(state, StreamState)]
     published = {topic for topic, state in states if state.length}
     subscribed = {topic for topic, state in states if state.groups} | set(map(topic_of, outbox.groups))
-    unread = unread_topics(published, subscribed)
-    findings = [replace(each, do=_upgrade_advice(router, each.topics[0]) + each.do) for each in unread]
+    findings = list(unread_topics(published, subscribed))
     return findings or [ok("topic-unread", "every topic with events has a consumer")]

@@ -6,7 +6,7 @@ guided by the type's core schema. An object may use:
 
 * validation aliases, as external producers do;
 * serialization aliases, as `outbox.Event` does;
-* field names, except for models: stored events from earlier releases use them.
+* field names, except for models: stored events can have them.
 """
 
 from __future__ import annotations

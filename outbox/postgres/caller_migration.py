@@ -22,9 +22,8 @@ _RESET_TIMEOUTS = ("SET LOCAL lock_timeout TO DEFAULT", "SET LOCAL idle_in_trans
 def upgrade_in_transaction(connection: Any, branches: Sequence[schemas.Branch], schema: str) -> None:
     """Apply the missing revisions. The migration lock is held until the caller's transaction ends."""
     _check_server(connection)
-    # Earlier releases lock each branch separately, by default in this order.
+    execute(connection, schemas.MIGRATION_LOCK)
     for branch in sorted(branches, reverse=True):
-        execute(connection, schemas.migration_lock(branch, schema))
         since = _prepare(connection, branch, schema)
         with schemas.translating_refusal():
             for statement in _statements(branch, schema, since):
@@ -34,7 +33,7 @@ def upgrade_in_transaction(connection: Any, branches: Sequence[schemas.Branch], 
 def upgrade_step(connection: Any, branch: schemas.Branch, schema: str) -> bool:
     """Run one transaction of `schemas.upgrade`, which the caller has begun for it. Return whether it is the last."""
     _check_server(connection)
-    execute(connection, schemas.migration_lock(branch, schema))
+    execute(connection, schemas.MIGRATION_LOCK)
     execute(connection, schemas.LIMIT_LOCK_WAITS)
     since = _prepare(connection, branch, schema)
     statements = _statements(branch, schema, since)  # may be slow, because it imports Alembic

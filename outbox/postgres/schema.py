@@ -49,7 +49,10 @@ _MANAGED_FUNCTIONS = re.compile(
     r"(_outbox_\w+|_consumer_key|outbox_(json|record|record_changes|rules|stop_recording|wake))\("
 )
 
-#: Alembic's `context` and `op` are global. To prevent deadlocks, never wait for `migration_lock` while holding this.
+#: Blocks all other migrations in the database until the transaction ends. There is one lock per database, because
+#: branches share a schema and a transaction may migrate several schemas in any order.
+MIGRATION_LOCK = "SELECT pg_advisory_xact_lock(hashtextextended('outbox-consumer migrate', 0))"
+#: Alembic's `context` and `op` are global. To prevent deadlocks, never wait for `MIGRATION_LOCK` while holding this.
 _alembic_lock = threading.RLock()
 
 
@@ -109,7 +112,7 @@ def upgrade(
             connections.check_server(driver.info.server_version)
             driver.add_notice_handler(partial(_collect_warning, warnings))
             connection.exec_driver_sql(isolation.READ_COMMITTED)
-            connection.exec_driver_sql(migration_lock(branch, schema))
+            connection.exec_driver_sql(MIGRATION_LOCK)
             config.attributes["connection"] = connection
             _upgrade(config, f"{branch}@head")
         if not config.attributes["is_finished"]:
@@ -209,7 +212,7 @@ def upgrade_sql(branch: Branch, *, schema: str = "public", choices: Choices = NO
         return _only_if(f"NOT EXISTS (SELECT FROM {table} WHERE version_num >= '{revision}')", statements)
 
     steps = [
-        f"{migration_lock(branch, schema)};",
+        f"{MIGRATION_LOCK};",
         f"{LIMIT_LOCK_WAITS};",
         _only_if(
             has_tables_sql(branch, schema),
@@ -320,16 +323,6 @@ def upgrade_statements(branch: Branch, *, schema: str = "public", since: str | N
     """
     written = _statements(branch, schema, since)
     return [text for text in written if any(line and not line.startswith("--") for line in text.splitlines())]
-
-
-def migration_lock(branch: Branch, schema: str) -> str:
-    """Return a statement that blocks all other migrations in the database until the transaction ends.
-
-    There is one lock per database, because branches share a schema and a transaction may migrate several schemas in any
-    order. The second lock excludes earlier releases, which take only that one.
-    """
-    names = "outbox-consumer migrate", f"outbox-consumer migrate {branch} {check_schema(schema)}"  # it rejects quotes
-    return "SELECT " + ", ".join(f"pg_advisory_xact_lock(hashtextextended('{name}', 0))" for name in names)
 
 
 def _statements(branch: Branch, schema: str, since: str | None) -> list[str]:

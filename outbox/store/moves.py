@@ -9,7 +9,7 @@ that an old snapshot treats as already published. Snapshots exist in two places:
   relay's state contains a `fence`.
 
 If the two ids match by coincidence, the new counter had already passed the batch's snapshot, which then hides no later
-event. A batch from an older relay stores no id, and counts as moved if ``xmin`` precedes its snapshot. An event or
+event. A batch that is stored without an id counts as moved if ``xmin`` precedes its snapshot. An event or
 snapshot ahead of the cluster's counter also proves a move, which covers an outbox without batches.
 
 See INTERNALS.md#batches-reveal-a-move-to-another-cluster.
@@ -49,7 +49,7 @@ _LOCATE: Final = """
     WITH batches AS (
         (SELECT xmin, sealed_by, snap FROM {outbox_batch} ORDER BY seq DESC LIMIT 1)
         UNION ALL
-        -- A relay that predates outbox_0007 may have sealed further batches without noticing the move.
+        -- Further batches without an id may have been sealed after the move.
         (SELECT xmin, sealed_by, snap FROM {outbox_batch} ORDER BY seq LIMIT 1)
     )
     SELECT extract(epoch FROM pg_postmaster_start_time()),

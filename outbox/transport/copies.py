@@ -50,7 +50,7 @@ class Comparison:
         outboxes: If several outboxes publish the topic, their names. Extra rows were then not looked for.
         is_fill: The copy was new or had gained a column, so its missing and different rows were not wrong.
         shared_with: The copies of other topics in the same table. Extra rows were then not looked for either.
-        changed: The `Recording.changed` with which it began. A worker of 0.7.0 reports 0.
+        changed: The `Recording.changed` with which it began. 0 if the stored resync has none.
         follows_change: It was caused by a change of the source's rows that has no events, such as a dropped partition.
     """
 

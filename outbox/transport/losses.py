@@ -2,7 +2,7 @@
 
 Each outbox has the field ``@loss IDENTITY`` in the hash of `outbox.transport.reports`, which every ACL user of
 `outbox acl` can read. The value is the Redis time in seconds, a space, and a `LossRecord` in JSON. It must have no
-member ``failures``: without it, every release's reader of consumer reports skips the field.
+member ``failures``: without it, the reader of consumer reports skips the field.
 """
 
 from __future__ import annotations

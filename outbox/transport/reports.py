@@ -209,14 +209,14 @@ class ConsumerStatus:
         reported_seconds: Time since a worker last reported. None if there is no report.
         refused_seconds: Time since a worker reported that its database is refused as a copy, if one has.
         paused_at: When an operator paused it, in ISO 8601 format. None if it is not paused by an operator.
-        absent_outboxes: None if there is no report, or the worker's version cannot read named outboxes.
+        absent_outboxes: None if there is no report, or the stored report has no such list.
         paused_by, pause_reason: See `Pause`.
         workers: Running workers. None if unknown.
         is_local: Whether its failures, gaps and operator's pause come from its tables, and not from its last report.
         schedules: Its periodic jobs. Empty unless `is_local`.
         is_name_shared: Workers on different databases read different topics under its name.
         handled_types, ignored_types: The types that its last report lists. ``*`` handles every type that is not
-            listed. None if there is no report, or the worker's version is 0.5.0 or earlier.
+            listed. None if there is no report, or the stored report has no such lists.
         copies: Its kept copies, from its tables if they are readable.
         paused_topics: The copied topics that a limit has paused separately, each with a value as for `paused`.
         refused_topics: The topics whose outbox a running worker refuses, because another one has fed its database.

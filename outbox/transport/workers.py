@@ -5,7 +5,7 @@ and a new kept copy is not filled again after a worker that does not keep it has
 
 Each worker has the field ``CONSUMER worker NAME`` in the hash of `outbox.transport.reports`, which every ACL user of
 `outbox acl` can access. The value is the Redis time in seconds, a space, and a `WorkerReport` in JSON. It must have no
-member ``failures`` or ``streams``: without them, every release's reader of consumer reports skips the field.
+member ``failures`` or ``streams``: without them, the reader of consumer reports skips the field.
 """
 
 from __future__ import annotations
@@ -86,10 +86,10 @@ class WorkerReport:
     Attributes:
         process: ``HOST-PID``, which a configured name may lack.
         calls: The longest of its `running` handler calls, longest first.
-        handlers: Its calls that finished in the last `RECENT_MINUTES`. None if its version is 0.4.0 or earlier.
+        handlers: Its calls that finished in the last `RECENT_MINUTES`.
         database: Identifies its ledger and the run of its PostgreSQL server. Empty if unknown.
-        payloads: The digest of each handler's payload type, by registered type. Empty up to version 0.5.0.
-        copied_topics: Those of its kept copies. Empty up to version 0.7.0.
+        payloads: The digest of each handler's payload type, by registered type.
+        copied_topics: Those of its kept copies.
     """
 
     consumer: str
@@ -101,7 +101,7 @@ class WorkerReport:
     running: int
     calls: list[RunningCall]
     age_seconds: float = 0.0
-    handlers: list[HandlerTotals] | None = None
+    handlers: list[HandlerTotals] = field(default_factory=list)
     database: str = ""
     payloads: dict[str, str] = field(default_factory=dict)
     copied_topics: list[str] = field(default_factory=list)

@@ -1,29 +1,21 @@
-"""Upgrade from each release under load and roll back, following docs/how-to/upgrade.md."""
+"""Upgrade from each release, and run beside the previous one, following docs/how-to/upgrade.md."""
 
 from __future__ import annotations
 
-import json
 import re
 import signal
 import subprocess
-import uuid
 from collections.abc import Iterator
-from datetime import UTC, datetime
 from itertools import count, permutations, product
 from pathlib import Path
 from typing import NamedTuple
 
-import psycopg
 import pytest
 
-from consumer.ledger.schedules import Schedules, tick_id
-from outbox import EventType, context, record
-from outbox.diagnostics.trace import trace
 from outbox.postgres import schema as schemas
 from pytest_outbox import missing
-from tests.faults.scheduled import after
 from tests.faults.versioned import LATEST_TYPES, NEXT_TYPE, TOPIC
-from tests.support.relay_harness import ROOT, TABLES, RelayHarness
+from tests.support.relay_harness import ROOT, RelayHarness
 from tests.support.waiting import eventually
 
 #: The schema revisions of each release, by commit.
@@ -39,6 +31,8 @@ RELEASES = {
     "79d3a988": ("outbox_0018", "consumer_0020"),
     "22e96207": ("outbox_0021", "consumer_0021"),
 }
+#: The only release that can run on the current schema.
+PREVIOUS = "22e96207"
 #: Releases that CI omits, because the next one has the same revisions.
 EXTENDED = {"d14fcc0d"}
 
@@ -138,29 +132,62 @@ def deployment(empty_database_url: str, redis_url: str, prefix: str, tmp_path: P
         yield Deployment(harness, tmp_path)
 
 
-@pytest.mark.parametrize(
-    "commit", [pytest.param(each, marks=pytest.mark.extended if each in EXTENDED else ()) for each in RELEASES]
-)
-def test_upgrade_and_rollback_under_load(commit: str, deployment: Deployment, release: Path) -> None:
-    service = ("outbox relay", "consumer run tests.faults.upgraded:ledger", "tests.faults.upgraded")
+SERVICE = ("outbox relay", "consumer run tests.faults.upgraded:ledger", "tests.faults.upgraded")
+OLDER = [
+    pytest.param(each, marks=pytest.mark.extended if each in EXTENDED else ()) for each in RELEASES if each != PREVIOUS
+]
+
+
+@pytest.mark.parametrize("commit", OLDER)
+def test_stopped_site_is_migrated_with_its_backlog(commit, deployment, release):
+    harness = deployment.harness
     deployment.migrate(release)
     assert deployment.revisions() == RELEASES[commit]
-    old = deployment.start(release, *service)
+    relay, worker, producer = deployment.start(release, *SERVICE)
+    deployment.wait_for_progress()
+
+    # Leave events that are published but not applied, and then events that are not published.
+    recorded = "SELECT count(*) FROM public.outbox"
+    for process in worker, relay:
+        deployment.stop([process])
+        backlog_end = harness.one(recorded) + 10
+        eventually(lambda end=backlog_end: harness.one(recorded) > end, poll_seconds=0.1)
+    deployment.stop([producer])
+    events = "SELECT event_id, key, version, data FROM public.outbox ORDER BY position"
+    stored = harness.db.execute(events).fetchall()
+
+    deployment.migrate(ROOT)
+    assert deployment.revisions() == (schemas.head("outbox"), schemas.head("consumer"))
+    assert harness.db.execute(events).fetchall() == stored
+    relay, worker, producer = deployment.start(ROOT, *SERVICE)
+    deployment.wait_for_progress()
+
+    deployment.stop([producer])
+    eventually(lambda: harness.violations() == {}, message="all guarantees hold", poll_seconds=0.1)
+    assert [relay.poll(), worker.poll()] == [None, None]
+    assert deployment.logged_problems() == set()
+
+
+@pytest.mark.parametrize("commit", [PREVIOUS])
+def test_upgrade_and_rollback_under_load(commit: str, deployment: Deployment, release: Path) -> None:
+    deployment.migrate(release)
+    assert deployment.revisions() == RELEASES[commit]
+    old = deployment.start(release, *SERVICE)
     deployment.wait_for_progress()
 
     deployment.migrate(ROOT)
     assert deployment.revisions() == (schemas.head("outbox"), schemas.head("consumer"))
     deployment.wait_for_progress()
     deployment.stop(old)  # the release must also start on the new schema
-    old = deployment.start(release, *service)
+    old = deployment.start(release, *SERVICE)
     deployment.wait_for_progress()
 
-    new = deployment.start(ROOT, *service)
+    new = deployment.start(ROOT, *SERVICE)
     deployment.wait_for_progress()
     deployment.stop(old)
     deployment.wait_for_progress()
 
-    old = deployment.start(release, *service)
+    old = deployment.start(release, *SERVICE)
     deployment.stop(new)
     deployment.migrate(release)  # must not downgrade the schema
     assert deployment.revisions() == (schemas.head("outbox"), schemas.head("consumer"))
@@ -172,64 +199,7 @@ def test_upgrade_and_rollback_under_load(commit: str, deployment: Deployment, re
     assert deployment.logged_problems() == set()
 
 
-@pytest.mark.parametrize("commit", ["f21d2eee"])
-def test_outcome_is_unknown_until_the_worker_is_upgraded(deployment, release, empty_databases):
-    harness, own_url = deployment.harness, empty_databases()
-    schemas.upgrade(harness.database_url, "outbox")
-    schemas.upgrade(own_url, "consumer")
-    with psycopg.connect(own_url) as connection:
-        connection.execute(TABLES)
-    event_id = uuid.UUID(harness.write(1)[0])
-    worker = "consumer run tests.support.relay_harness:ledger"
-
-    def outcome():
-        return trace(harness.settings(), event_id).steps[-1].text
-
-    deployment.start(ROOT, "outbox relay")
-    old = deployment.start(release, worker, DATABASE_URL=own_url)
-    eventually(lambda: "the outcome is unknown, because its worker runs version 0.5.0" in outcome(), poll_seconds=0.2)
-    deployment.stop(old)
-    deployment.start(ROOT, worker, DATABASE_URL=own_url)
-    eventually(lambda: outcome() == "finished by ledger", 60, poll_seconds=0.2)
-
-
-@pytest.mark.parametrize("commit", ["2dbd95b"])
-def test_tick_that_a_release_picks_up_runs_once_on_a_new_worker(deployment: Deployment, release: Path) -> None:
-    harness = deployment.harness
-    deployment.migrate(ROOT)
-    old = deployment.start(release, "consumer run tests.faults.scheduled:before")
-    tick = datetime.now(UTC)  # added as by a new worker that stops before it leases the job
-    assert Schedules("ledger", "public").advance(harness.db, after.schedules[0], tick, tick, tick)
-    eventually(lambda: harness.one("SELECT reason FROM public.message_failures") == "no_handler")
-
-    new = deployment.start(ROOT, "consumer run tests.faults.scheduled:after")
-    eventually(lambda: harness.one("SELECT count(*) FROM public.message_failures") == 0)
-    deployment.stop(old + new)
-    effects = harness.db.execute("SELECT event_id FROM public.effects").fetchall()
-    assert effects == [(tick_id("ledger", "interest", tick),)]
-
-
-@pytest.mark.parametrize("commit", ["79d3a988"])
-def test_release_reads_a_context_as_headers_and_stores_the_same_rows_without_one(deployment, release):
-    harness = deployment.harness
-    deployment.migrate(ROOT)
-    deployment.run(release, "tests.faults.headers")
-    deployment.run(ROOT, "tests.faults.headers")
-    rows = harness.db.execute(
-        "SELECT (event_id, topic, type, key, version, data, content_type, time, source, headers)::text "
-        "FROM public.outbox ORDER BY position"
-    ).fetchall()
-    assert len(rows) == 6
-    assert rows[:3] == rows[3:]
-
-    deployment.start(release, "outbox relay", "consumer run tests.faults.headers:ledger")
-    with context.bind(tenant="acme"), harness.db.transaction():
-        record(harness.db, EventType("accounts", "credited", list[int])([1]))
-    received = eventually(lambda: harness.one("SELECT min(type) FROM public.effects"))
-    assert json.loads(received) == [[1], {"tenant": "acme", "outboxcontext": "tenant"}]
-
-
-#: 0.4.0 has the even turns, of which the first precedes the migration. The current code has the odd ones.
+#: 0.4.0 has the first turn, which precedes the migration. The odd turns order versions across types.
 TURNS = range(4)
 
 
@@ -295,22 +265,26 @@ def assert_versions_kept_their_effect(history, applied_versions):
 
 @pytest.mark.parametrize("method", ["on", "on_batch"])
 @pytest.mark.parametrize("commit", ["e5d76dee"])
-def test_versions_keep_their_effect_while_a_release_and_new_workers_take_turns(deployment, release, method):
+def test_versions_keep_their_effect_after_an_upgrade(deployment, release, method):
     harness = deployment.harness
     command = "consumer run tests.faults.versioned:ledger"
     histories = every_history()
     event_ids = {}
     deployment.migrate(release)
-    deployment.start(release, "outbox relay")
+    relay = deployment.start(release, "outbox relay")
 
     for turn in TURNS:
         if turn == 1:
+            deployment.stop(relay)
             deployment.migrate(ROOT)
+            deployment.start(ROOT, "outbox relay")
         if selection := [f"--id {event_id}" for change, event_id in event_ids.items() if change.turn == turn]:
             deployment.run(ROOT, f"consumer retry ledger --reason failed --yes {' '.join(selection)}")
         event_ids |= record_turn(harness, histories, turn)
-        if turn % 2 == 0:
+        if turn == 0:
             worker = deployment.start(release, command, TURN=str(turn))
+        elif turn == 2:
+            worker = deployment.start(ROOT, command, TURN=str(turn))
         else:
             worker = deployment.start(ROOT, command, TURN=str(turn), ACROSS_TYPES=method)
         wait_until_finished(harness, [event_ids[change] for change in finished_by(histories, turn)])

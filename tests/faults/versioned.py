@@ -1,4 +1,4 @@
-"""A consumer of versioned events, for deployments in which 0.4.0 and the current code take turns.
+"""A consumer of versioned events, which 0.4.0 and the current code can both run.
 
 An event's handler fails until the turn in its payload. ``TURN`` is the current turn. ``ACROSS_TYPES`` names the
 method that registers handlers with that option, and is unset for 0.4.0.

@@ -14,8 +14,7 @@ from alembic.autogenerate import compare_metadata
 from alembic.migration import MigrationContext
 
 from outbox import schema
-from tests.faults.test_upgrade import release  # noqa: F401 - a fixture
-from tests.support.snippets import shown
+from tests.faults.test_upgrade import PREVIOUS, release  # noqa: F401 - a fixture
 
 pytestmark = pytest.mark.long
 
@@ -32,11 +31,11 @@ AUTOGENERATE = """
 import os, sqlalchemy
 from alembic.autogenerate import produce_migrations
 from alembic.migration import MigrationContext
+from outbox import schema
 with sqlalchemy.create_engine(os.environ["URL"]).connect() as connection:
-    for chosen in schema.include_object, include_object:
-        context = MigrationContext.configure(connection, opts={"include_object": chosen})
-        operations = produce_migrations(context, sqlalchemy.MetaData()).upgrade_ops.ops
-        print(*sorted({operation.table_name for operation in operations}))
+    context = MigrationContext.configure(connection, opts={"include_object": schema.include_object})
+    operations = produce_migrations(context, sqlalchemy.MetaData()).upgrade_ops.ops
+    print(*sorted({operation.table_name for operation in operations}))
 """
 
 
@@ -63,13 +62,10 @@ def test_only_the_applications_tables_are_changed(url: str, is_mapped: bool) -> 
     }
 
 
-@pytest.mark.parametrize("commit", ["99e12181", "79d3a988"], ids=["0.6.0", "0.7.0"])
-def test_manuals_filter_works_in_earlier_releases(url: str, release: Path) -> None:  # noqa: F811 - the fixture
+@pytest.mark.parametrize("commit", [PREVIOUS])
+def test_previous_release_keeps_the_later_tables(url: str, release: Path) -> None:  # noqa: F811 - the fixture
     """This also fails if a migration adds a table without the comment."""
-    script = shown("docs/how-to/upgrade.md", "filter") + AUTOGENERATE
-    command = [sys.executable, "-c", script]  # imports the packages in its working directory
+    command = [sys.executable, "-c", AUTOGENERATE]  # imports the packages in its working directory
     done = subprocess.run(command, cwd=release, env=os.environ | {"URL": url}, capture_output=True, text=True)
     assert done.returncode == 0, done.stderr
-    without_remedy, with_remedy = done.stdout.splitlines()
-    assert "outbox_later" in without_remedy.split()
-    assert with_remedy.split() == ["consumer_orders", "outbox_archive"]
+    assert done.stdout.split() == ["consumer_orders", "outbox_archive"]

@@ -14,7 +14,7 @@ from outbox.transport.reports import GapSummary
 CONDITIONS: Final = ("backfilling", "stalled", "skipped", "expired")
 #: A backfill that has not advanced for this long is reported as stalled.
 STALLED_SECONDS = 120.0
-#: Both have the cause ``restored``, because workers of earlier releases accept no further cause.
+#: Both have the cause ``restored``, because workers of 0.8.0 accept no further cause.
 _RESTORED = "its database was restored or its group was dropped"
 
 

@@ -6,8 +6,6 @@ workers restart too, and a rollback starts them last. So each payload type that 
 * The event is parked like one without a handler, and its row records the digests that have rejected it.
 * A worker with another digest wakes it at once. The others wake it rarely, to see whether that worker still runs.
 * It is dead-lettered when every listed digest has rejected it, or after CONSUMER_NO_HANDLER_SECONDS.
-
-A worker of 0.5.0 lists no digests, and applies or dead-letters such an event when it leases it.
 """
 
 from __future__ import annotations

@@ -1,8 +1,8 @@
 """Detect the death of a consumer's other workers from their Redis subscriptions (`outbox.transport.presence`).
 
 A worker subscribes to its own channel, and then announces itself. It is dead if it announced itself on this run of the
-server, and consecutive checks find no subscriber. So no verdict falls on a worker of an earlier release, one that Redis
-refuses, or one that has not subscribed again since a restart or failover. Their claims and leases expire instead.
+server, and consecutive checks find no subscriber. So no verdict falls on a worker that Redis refuses, or on one
+that has not subscribed again since a restart or failover. Their claims and leases expire instead.
 
 A check counts only if it finds this worker's own subscription, which proves that it reached the right server.
 """

@@ -95,7 +95,6 @@ class Backfiller:
             state = self._estimate_state(gap, reply)
             if state == "processed":
                 self._store_count(connection, gap, reply)
-                self._warn_if_start_is_ignored(gap, reply)
             elif state == "lost":
                 self._ledger.gaps.update(connection, gap, progress=False)
             else:
@@ -140,15 +139,6 @@ class Backfiller:
         if (group.pending or group.undelivered) and (group.acked or 0) < reply.through:
             return "processing"
         return "processed"
-
-    def _warn_if_start_is_ignored(self, gap: Gap, reply: BackfillReply) -> None:
-        if not reply.honors_start and self._start_time_of(gap.stream) is not None:
-            _log.warning(
-                'the relay of stream %s does not support start="latest", so old events can arrive after a pause, '
-                "a restore or a loss of Redis data. Upgrade that relay",
-                gap.stream,
-                extra={"action": "relay_outdated", "stream": gap.stream},
-            )
 
     def _expected(self, gap: Gap, reply: BackfillReply) -> list[uuid.UUID]:
         """Return the listed events that leave a ledger row."""

@@ -10,13 +10,13 @@ from collections.abc import Callable, Collection, Iterable, Mapping
 from dataclasses import dataclass, replace
 from itertools import combinations
 
-from outbox.diagnostics.facts import Counts, Facts, LedgerFacts, OutboxFacts, ReportFacts, States
+from outbox.diagnostics.facts import Counts, Facts, LedgerFacts, OutboxFacts, ReportFacts
 from outbox.diagnostics.models import Overview
 from outbox.envelope import is_queue
 from outbox.text.counts import LowerBound
-from outbox.transport import StreamState, topic_of
+from outbox.transport import topic_of
 from outbox.transport.naming import qualified
-from outbox.transport.reports import CURRENT_REPORT_SECONDS, ConsumerStatus
+from outbox.transport.reports import ConsumerStatus
 from outbox.transport.workers import WorkerReport
 
 
@@ -148,35 +148,6 @@ def count_workers(
     busy = [worker for worker in listed if worker.running and worker.consumer == consumer.name]
     reading = [worker for worker in busy if not set(worker.topics).isdisjoint(consumer.topics)]
     return max(len(reading), counted or 0) if reading else counted
-
-
-def outdated_consumers(facts: Facts) -> dict[str, list[str]]:
-    """Return, by topic, the running consumers whose version cannot read this outbox's named streams.
-
-    The earliest versions write no report, and show only as an active group on the topic's unnamed streams.
-    """
-    topics = set(map(topic_of, facts.redis.unnamed))
-    current = {name: report for name, report in facts.redis.reports.consumers.items() if report.is_current}
-    suspects = {(topic, name) for topic, name in _active_groups(facts.redis.unnamed) if name not in current}
-    for name, report in current.items():
-        if report.absent_outboxes is None:
-            suspects.update((topic, name) for topic in topics.intersection(report.topics))
-    upgraded = _active_groups({each.head.stream: each.state for each in facts.redis.streams})
-    outdated: dict[str, list[str]] = {}
-    for topic, name in sorted(suspects - upgraded):  # in a rolling upgrade, the new workers read them
-        outdated.setdefault(topic, []).append(name)
-    return outdated
-
-
-def _active_groups(states: States) -> set[tuple[str, str]]:
-    """Return the topic and name of each group that has polled recently."""
-    return {
-        (topic_of(stream), group.name)
-        for stream, state in states.items()
-        if isinstance(state, StreamState)
-        for group in state.groups
-        if group.idle_seconds is not None and group.idle_seconds <= CURRENT_REPORT_SECONDS
-    }
 
 
 def current_counts(facts: Facts, counts: Counts | None) -> Counts | None:

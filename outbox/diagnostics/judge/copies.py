@@ -95,7 +95,7 @@ def _problems(copy: CopySummary, consumer: ConsumerStatus) -> Iterator[Finding]:
             "copy-unsynced",
             f"{subject} is not filled, because no relay has described a recorded table on topic {copy.topic}",
             "This is normal for the first 20 seconds. Otherwise check the topic's name, that the producer has called "
-            "outbox_record_changes, and that its relay is running and is newer than 0.6.0.",
+            "outbox_record_changes, and that its relay is running.",
         )
         return
     yield from _unfinished_repairs(copy, consumer, subject)

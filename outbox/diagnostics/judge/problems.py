@@ -44,7 +44,7 @@ BY_HARM: Final = (
     # Data may be lost. "doctor" stands for the codes that only the doctor reports.
     *("events-lost", "redis-data-lost", "table-unrecorded", "copy-unsynced", "database-copy", "consumer-gap", "doctor"),
     # A consumer has stopped, which can fill its stream.
-    *("outbox-refused", "consumer-outdated", "consumer-absent", "consumer-stalled", "consumer-paused"),
+    *("outbox-refused", "consumer-absent", "consumer-stalled", "consumer-paused"),
     *("schedule-overdue", "operator-pause", "stream-paused"),
     # Failures.
     *("consumer-failing", "dead-letters", "version-reused", "events-parked", "schedule-blocked", "consumer-retrying"),
@@ -117,7 +117,6 @@ class _GroupRemedies:
 
 def _subscribed_topics(found: Overview) -> set[str]:
     subscribed = {topic for consumer in found.status.consumers for topic in consumer.topics}
-    subscribed.update(found.status.outdated_consumers)
     return subscribed | {topic_of(stream.stream) for stream in found.status.streams if stream.groups}
 
 
@@ -170,23 +169,6 @@ def _reads_only_unknown_topics(status: Status, consumer: ConsumerStatus) -> bool
     return bool(consumer.topics) and unknown.issuperset(consumer.topics)
 
 
-def _outdated(found: Overview, _: Thresholds) -> Iterator[Finding]:
-    for topic, names in found.status.outdated_consumers.items():
-        for name in names:
-            yield error(
-                "consumer-outdated",
-                f"consumer {name} does not read {_source(topic)} from outbox {found.status.outbox}: its version does "
-                "not support named outboxes",
-                "Upgrade the consumer.",
-            ).about(name, [topic])
-
-
-def _is_outdated(found: Overview, stream: str, consumer: str) -> bool:
-    """Return whether ``consumer-outdated`` explains a consumer's absence. An unowned queue's consumer is empty."""
-    names = found.status.outdated_consumers.get(topic_of(stream), ())
-    return consumer in names if consumer else bool(names)
-
-
 def unpublished_seconds(status: Status) -> float:
     """Return the age of the oldest unpublished event, outside of paused streams."""
     ages = [age for _, age in status.unsealed.values()]
@@ -230,9 +212,8 @@ def _backlogs(found: Overview, thresholds: Thresholds) -> Iterator[Finding]:
     remedies = _GroupRemedies(found.status, thresholds)
     for delay in delays(found.status, thresholds):
         name = delay.backlog.consumer
-        if not _is_outdated(found, delay.backlog.stream, name):
-            problem = _delay_problem(found, delay, remedies)
-            yield problem.about(name or None, [topic_of(delay.backlog.stream)])
+        problem = _delay_problem(found, delay, remedies)
+        yield problem.about(name or None, [topic_of(delay.backlog.stream)])
 
 
 def _delay_problem(found: Overview, delay: Delay, remedies: _GroupRemedies) -> Finding:
@@ -261,7 +242,7 @@ def _groups(found: Overview, thresholds: Thresholds) -> Iterator[Finding]:
     remedies = _GroupRemedies(found.status, thresholds)
     for stream in found.status.streams:
         for group in stream.groups:
-            if group.there is False and not _is_outdated(found, stream.stream, group.name):
+            if group.there is False:
                 do = remedies.remedy(group.name, stream.stream, "A running worker recreates the group.")
                 yield group_missing(group.name, stream.stream, do)
     for queue in found.status.queues or ():
@@ -363,7 +344,6 @@ _CHECKS: Final[Sequence[Callable[[Overview, Thresholds], Iterator[Finding]]]] = 
     loss_problems,
     _failures,
     _relay,
-    _outdated,
     _backlogs,
     _stuck_events,
     schedule_problems,

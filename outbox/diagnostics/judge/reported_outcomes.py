@@ -111,7 +111,7 @@ def describe_undecided(outcome: ReportedOutcome) -> str:
         return f"its last report, from {format_duration(outcome.report_seconds)} ago, does not cover the event"
     return {
         "unreported": "Redis has no report from it",
-        "unsupported": "its worker runs version 0.5.0 or earlier, or may not read failure_history",
+        "unsupported": "its worker reports no outcomes, as when its role may not read failure_history",
         "before": "its reports begin after the event",
         "after": "its reports do not cover the event yet",
         "unlisted": "its report lists only the newest failures, and cannot rule out this one",

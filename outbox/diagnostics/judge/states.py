@@ -153,7 +153,6 @@ def _observations(status: Status, thresholds: Thresholds) -> Iterator[_Observati
     dead, waiting = failure_totals(status, lambda consumer, _: consumer)
     for name, own in sorted(by_consumer.items()):
         consumer = consumers.get(name) or ConsumerStatus(name, [])
-        is_outdated = any(name in names for names in status.outdated_consumers.values())
         is_unknown = status.is_backlog_unknown(name) or any(isinstance(each.count, LowerBound) for each in own)
         yield _Observation(
             consumer,
@@ -161,7 +160,6 @@ def _observations(status: Status, thresholds: Thresholds) -> Iterator[_Observati
             own,
             waiting[name],
             dead[name],
-            is_outdated=is_outdated,
             is_redis_unavailable=bool(status.redis_error),
             unknown_backlog="its backlog is unknown" if is_unknown else None,
         )
@@ -193,7 +191,6 @@ class _Observation:
     backlogs: Sequence[Backlog]
     waiting: int
     dead: int
-    is_outdated: bool = False
     is_redis_unavailable: bool = False
     unknown_backlog: str | None = None  # what to say if `backlogs` may be incomplete, and are empty
 
@@ -231,8 +228,6 @@ class _Observation:
             return "failing", "Redis is unavailable"
         if consumer.is_refused:
             return "failing", "one of its two databases is refused as a copy, or two services share its name"
-        if self.is_outdated:
-            return "failing", "its version does not support named outboxes"
         if not self._is_alive:
             return "absent", f"no worker is running; {backlog}"
         if pauses := describe_paused_topics(consumer):

@@ -39,7 +39,6 @@ def judge_status(facts: Facts) -> Status:
         unknown_topics=sorted(unknown),
         retention_seconds=redis.retention_seconds,
         outbox=outbox.namespace.outbox,
-        outdated_consumers=consumer_rules.outdated_consumers(facts),
         queues=None if redis.queues is None and not queues else queues,
         unrecorded_tables={table.name: table.fault for table in outbox.tables if table.fault},
         has_outbox=outbox.exists,

@@ -7,7 +7,7 @@ from dataclasses import replace
 from typing import Final, TypeVar
 
 from outbox.diagnostics.connections import Site, unnamed_streams
-from outbox.diagnostics.facts import LossFacts, OutboxFacts, Replays, ReportFacts, States, StreamFacts
+from outbox.diagnostics.facts import LossFacts, OutboxFacts, Replays, ReportFacts, StreamFacts
 from outbox.diagnostics.read.ledger import leftover_consumers
 from outbox.envelope import is_queue
 from outbox.errors import AccessDenied, StreamUnusable, TransportError, WrongKeyType
@@ -122,14 +122,6 @@ def read_published_topics(transport: Router, topics: Collection[str], identity: 
     return published
 
 
-def read_unnamed_streams(transport: Router, streams: Iterable[StreamFacts]) -> States:
-    """See `RedisFacts.unnamed`."""
-    usable = [each.head.stream for each in streams if not isinstance(each.marker, TransportError)]
-    topics = {topic_of(stream) for stream in usable if transport.namespace.is_named(stream)}
-    with unnamed_streams(transport):
-        return transport.look(first_streams(topics))
-
-
 def read_losses(transport: Router, topics: Collection[str], identity: str = "") -> list[LossFacts]:
     """Return the latest loss of the outbox with this identity, and of each other one that affected `topics`."""
     try:
@@ -152,7 +144,7 @@ def _limited_to(record: LossRecord, topics: Collection[str]) -> LossRecord:
 
 
 def _still_behind(transport: Router, pending: Mapping[str, int]) -> list[str]:
-    """Return the pending streams that lack their batch. A relay of 0.5.0 republishes without updating the record."""
+    """Return the pending streams that lack their batch. The record can list one that is republished."""
     with unnamed_streams(transport):  # the names are qualified
         markers = transport.markers(list(pending))
     return [name for name, marker in markers.items() if not isinstance(marker, Marker) or marker.seq < pending[name]]

@@ -63,7 +63,6 @@ def _read_redis(
     published = requests.attempt(redis.read_published_topics, transport, other_topics, outbox.identity)
     unpublished = sorted(other_topics.difference(published or ()))
     described = requests.attempt(transport.streams.outboxes.recorded_topics, unpublished)
-    unnamed = requests.attempt(redis.read_unnamed_streams, transport, streams)
     workers = requests.attempt(redis.count_checkpoint_workers, transport, consumers)
     losses = requests.attempt(redis.read_losses, transport, own_topics, outbox.identity)
 
@@ -87,7 +86,6 @@ def _read_redis(
         checkpoint_workers=workers or {},
         published=published or {},
         described=frozenset(described or ()),
-        unnamed=unnamed or {},
         losses=losses or (),
         queues=None if requests.error else queues,
         foreign=foreign,

@@ -22,7 +22,7 @@
 --          zset  :cancelled   IDs of cancelled delayed jobs, until the relay has deleted their copies
 --          zset  :completed, :failed   recently removed IDs -> time, or 0; :failed has every outcome except completed
 --          zset  :results     IDs of recent large results -> running total of their bytes. It may list deleted jobs,
---                             and lacks the results that earlier releases stored.
+--                             and a stored result may be missing from it.
 --          hash  :job:<id>    the wire fields (without data once the job has left the queue), plus:
 --            :status  delayed, ready, running, waiting, completed, failed or cancelled
 --            :since, :added, :due  status change, enqueue and due times, in milliseconds

@@ -66,7 +66,7 @@ local unlisted, searched, given = {}, 0, nil
 local function unlist(id, list)
   searched = searched + n.ready
   if is_single or not (redis.acl_check_cmd('LPOS', list, id) and redis.acl_check_cmd('LSET', list, '0', '')) then
-    return call('LREM', list, 1, id) > 0  -- an ACL from an earlier release lacks those commands
+    return call('LREM', list, 1, id) > 0  -- an installed ACL may lack those commands
   end
   if not given then
     given = {}

@@ -65,7 +65,7 @@ class BackfillReply(msgspec.Struct, frozen=True):
         events: Events in the range, from the start of the page.
         done: The page is the last.
         marker: The replay stream's marker after the page, or None if nothing was published. For ``count``, it is the
-            marker of the stream itself, which earlier releases omit.
+            marker of the stream itself.
         listed: ID and type of the page's events for ``list``, or of a sample for ``count``.
         entries: The fields of some of the wanted events, at least one if any is listed.
         expired: Set if retention has deleted batches or events of the range. It is ``certain`` if the group has
@@ -74,7 +74,7 @@ class BackfillReply(msgspec.Struct, frozen=True):
             ``possible``.
         retained_since: Recording time of the oldest retained event in Unix seconds, if `expired` is set.
         acknowledged: The position through which the group has finished the range, unless it has finished none of it.
-        honors_start: For ``count``, the relay applied `BackfillRequest.start_ms`, which earlier releases ignore.
+        honors_start: For ``count``, the relay applied `BackfillRequest.start_ms`. It cannot if a clock was set back.
     """
 
     id: uuid.UUID

@@ -7,7 +7,7 @@
 --
 -- Writes if the lease belongs to the expected instance or already to the new one. Returns the time in milliseconds,
 -- followed by the fields if there is a lease. A malformed lease counts as none. The field `rested` equals `renewed` if
--- the holder was resting at that renewal, so a relay of an earlier release clears it.
+-- the holder was resting at that renewal.
 
 local time = redis.call('TIME')
 local now = time[1] * 1000 + math.floor(time[2] / 1000)

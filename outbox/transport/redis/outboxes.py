@@ -63,7 +63,7 @@ class Recording(msgspec.Struct, frozen=True):
         repaired: Increases with each run of `outbox record-rows`.
         listed: Changes whenever the producer adds a field, even one that it had listed before.
         identity: See `SnapshotPage`.
-        changed: Increases after each migration that may have changed rows without events. A relay of 0.7.0 sends 0.
+        changed: Increases after each migration that may have changed rows without events.
         is_stale: Such a migration is known to concern rows, unlike mere upkeep or a restore. It stays true until every
             kept copy has been compared. A relay of 0.8.0 omits it.
         unrecorded: The `changed` of the last change during which rows could be written without events, because a

@@ -1,7 +1,7 @@
 """The messages through which a kept copy reads a snapshot of its source, one page at a time.
 
 * The request is the field ``CONSUMER snapshot`` of ``{topic}:backfill``, where the relay finds it with those for
-  backfills. Earlier releases ignore that field.
+  backfills.
 * ``{topic}:snapshot:CONSUMER`` holds the last reply, so Redis needs room for one page per copy. It is a stream, because
   the generated ACLs let only relays add to streams. As with events, one consumer cannot forge another's rows.
 
@@ -53,7 +53,7 @@ class SnapshotPage(msgspec.Struct, frozen=True):
         total: The number of entries in the snapshot.
         data: Each entry's key, version and payload in UTF-8, each followed by a zero byte. The version is that of the
             key's latest event, and is empty if the outbox has none. The payload is empty if that event is a deletion.
-        identity: The serving outbox's `EpochQueries.identity`. A relay of 0.7.0 leaves it empty.
+        identity: The serving outbox's `EpochQueries.identity`.
         pending_from: If positive, the consumer's group has acknowledged every event with a lower version that the
             snapshot saw, and the outbox had lost no event that the group has yet to acknowledge. It is 0 if the relay
             cannot prove that, and on every page but the first. It says nothing about retries, replays and backfills.

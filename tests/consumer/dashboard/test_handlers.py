@@ -104,7 +104,6 @@ def test_workers_are_summed_and_the_most_time_is_first():
     page = _page(lambda: reports)
     cells = re.findall(r'<td class="numeric" data-label=".*?">(.*?)<', page)
     assert cells == ["4", "2", "750 ms", "2.0 s", "3.0 s", "1,000", "0", "2.5 ms", "40 ms", "2.5 s"]
-    assert "not counted" not in page
 
 
 def test_types_are_paged_and_stay_text():
@@ -112,10 +111,6 @@ def test_types_are_paged_and_stay_text():
     page = _page(lambda: [report], "?handlers=2")
     assert page.count("&lt;script&gt;alert") == 2
     assert not re.search("<script>|\u202e|\x1b", page)
-
-
-def test_workers_of_earlier_versions_are_pointed_out():
-    assert "not counted: 1" in _page(lambda: [replace(_report(), handlers=None), _report()])
 
 
 @pytest.mark.long

@@ -141,8 +141,7 @@ def test_catch_all_handles_every_type_that_its_consumer_does_not_name():
     [
         ("no report", [], {"groups": [group("billing", 0, None)]}),
         ("no report", [ConsumerStatus("billing", ["orders"], is_local=True)], {}),
-        ("no report", [], {"outdated_consumers": {"orders": ["billing"]}}),
-        ("old version", [reported("billing", handled_types=None, ignored_types=None)], {}),
+        ("incomplete report", [reported("billing", handled_types=None, ignored_types=None)], {}),
         ("old report", [reported("billing", workers=0)], {}),
         ("old report", [reported("billing", reported_seconds=3600)], {}),
         ("shared name", [reported("billing", ignored=["viewed"], is_name_shared=True)], {}),
@@ -312,7 +311,7 @@ def test_types_follow_the_report_of_a_real_worker(harness, store, consumer_datab
     written_at, _, report = harness.redis.hget(key, "store").partition(b" ")
     released = {name: value for name, value in json.loads(report).items() if not name.endswith("_types")}
     harness.redis.hset(key, "store", written_at + b" " + json.dumps(released).encode())
-    assert table(page(harness, "/topics"), label)["any other type"]["Unknown"] == "store old version"
+    assert table(page(harness, "/topics"), label)["any other type"]["Unknown"] == "store incomplete report"
 
     harness.redis.delete(*harness.redis.keys(f"{harness.prefix}*"))
     assert table(page(harness, "/topics"), label)["any other type"]["Unknown"] == "store no report"

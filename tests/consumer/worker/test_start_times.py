@@ -266,14 +266,13 @@ def test_events_trimmed_while_the_worker_starts_are_applied(services):
     assert services.settle() == sorted(new)
 
 
-def test_relay_that_ignores_the_start_is_named_and_asked_for_no_backfill(services, monkeypatch, caplog):
+def test_relay_that_cannot_apply_the_start_is_asked_for_no_backfill(services, monkeypatch):
     monkeypatch.setattr(BackfillRange, "_skip_before_start", lambda _: None)
     services.start_other()
     services.outbox.write(5)
     services.settle()
     services.start(mailer())
     services.run_until(services.conditions)
-    assert "relay_outdated" in actions(caplog)
     assert services.settle() == []
 
 

@@ -1,4 +1,4 @@
-"""Copies and resyncs continue when an earlier release and the current code replace each other, and lose no live row."""
+"""Copies and resyncs continue after an upgrade from 0.7.0, and beside 0.8.0, and lose no live row."""
 
 import json
 import os
@@ -125,30 +125,6 @@ def site(services, release, small_steps):
             process.kill()
 
 
-def test_conversion_is_repaired_once_beside_an_earlier_relay(services, site, release):
-    site.fill(relay=OLD, worker=OLD)
-    site.deploy(relay=OLD, worker=NEW)
-    schemas.upgrade(services.catalog.url, "outbox")
-    site.follow()
-    services.catalog.execute("ALTER TABLE products ALTER cents TYPE bigint USING cents * 100")
-    services.catalog.execute("UPDATE products SET cents = 0 WHERE id = 1")
-    services.until(lambda: services.store.value("SELECT cents = 0 FROM prices WHERE id = 1"))
-    status = run_released(release, services, "status")
-    assert "column cents was converted" in status.stdout
-
-    services.catalog.maintain()
-    services.relay()
-    assert services.until_compared("restore").differences == Differences(different=ROWS - 1)
-    compared = services.summary().last
-    services.run_for(180, step_seconds=10)
-    assert services.summary().last == compared
-    assert "table-unrecorded" not in run_released(release, services, "status").stdout
-
-    site.deploy(relay=OLD, worker=OLD)
-    site.follow()
-    assert run_released(release, services, "record-rows", "products", "--yes", "--rate=0").returncode == 0
-
-
 def run_released(release, services, *arguments):
     settings = {
         "DATABASE_URL": services.catalog.url,
@@ -199,6 +175,7 @@ def test_deleting_resync_continues_from_the_middle_of_its_sweep(services, site):
     site.follow()
 
 
+@from_0_8_0
 @pytest.mark.parametrize(("relay", "worker"), [(OLD, NEW), (NEW, OLD)])
 def test_either_side_can_be_upgraded_first(services, site, relay, worker):
     site.fill(relay=relay, worker=worker)
@@ -208,20 +185,6 @@ def test_either_side_can_be_upgraded_first(services, site, relay, worker):
     assert services.until_compared("record-rows").differences == Differences(extra=2, different=1)
     assert site.deleted_keys() == EXTRA_KEYS
     assert not services.differing()
-
-
-@pytest.mark.parametrize(
-    "phase", [pytest.param(Phase.COMPARING, marks=pytest.mark.extended), Phase.SWEEPING], ids=lambda phase: phase.name
-)
-def test_old_worker_deletes_nothing_for_a_resync_whose_keys_were_in_memory(services, site, phase):
-    site.fill(relay=NEW, worker=NEW)
-    site.request_deleting_resync(relay=NEW, worker=NEW)
-    assert site.until_resync(lambda resync: resync.listed and resync.phase is phase).may_delete
-
-    site.deploy(relay=NEW, worker=OLD)
-    found = services.until_compared("record-rows").differences
-    assert site.deleted_keys() == []
-    assert found == Differences(kept=2)
 
 
 @from_0_8_0

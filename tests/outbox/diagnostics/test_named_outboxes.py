@@ -27,7 +27,7 @@ from outbox.metrics import Metrics
 from outbox.relay import Relay
 from outbox.settings import DashboardSettings
 from outbox.transport import Router
-from outbox.transport.reports import REPORTS_KEY, AbsentOutbox, GapSummary
+from outbox.transport.reports import AbsentOutbox, GapSummary
 from tests.support import cached_cli
 from tests.support.dashboard import client, log_in
 from tests.support.relay_harness import TOPIC, RelayHarness, drain
@@ -218,29 +218,6 @@ def test_replay(site: NamedOutboxes, arguments: tuple[str, ...]) -> None:
     assert [each.stream for each in status(site.eu.settings()).side_streams] == foreign
     assert not status(site.unnamed.settings()).side_streams
     eventually(lambda: worker.run_once() is not None and site.applied == [("wallet", "us")] * 2)
-
-
-@pytest.mark.long
-@pytest.mark.parametrize(("topic", "has_report"), [(TOPIC, False), ("queue/mail", True)])
-def test_outdated_consumer(site: NamedOutboxes, topic: str, has_report: bool) -> None:
-    for harness in (site.us, site.unnamed):
-        harness.write() if topic == TOPIC else add_job(harness)
-    if has_report:
-        report = json.dumps({"topics": [topic], "failures": [], "paused": None})
-        site.us.redis.hset(site.us.prefix + REPORTS_KEY, "wallet", f"{site.us.redis.time()[0] + 600} {report}")
-    site.start_relays()
-    if not has_report:
-        with opened(site.unnamed.settings()) as (_, _, transport):
-            transport.open("wallet", [topic])
-            transport.ack("wallet", transport.read("wallet", "old", [topic], 10, 0))
-
-    assert codes(site.us) == ["consumer-outdated"]
-    assert "consumer-outdated" not in codes(site.unnamed)
-    assert run(site.us, "status", "--check").exit_code == 1
-
-    worker = site.worker() if topic == TOPIC else site.worker(queues=["mail"])
-    eventually(lambda: worker.run_once() is not None and ("wallet", "us") in site.applied)
-    assert codes(site.us) == []
 
 
 @pytest.mark.long

@@ -53,7 +53,7 @@ CASES = {
     "no outcomes": (
         replace(outcomes(), reports={NAME: (report(), None)}),
         "unsupported",
-        "its worker runs version 0.5.0 or earlier, or may not read failure_history",
+        "its worker reports no outcomes, as when its role may not read failure_history",
     ),
 }
 

@@ -13,7 +13,6 @@ from outbox.diagnostics.read.redis import unread_streams
 from outbox.errors import AccessDenied
 from outbox.store import StoredPause
 from outbox.store.recorded_tables import RecordedTable
-from outbox.transport import GroupState, StreamState
 from outbox.transport.copies import Comparison, Differences, Progress
 from outbox.transport.losses import LossRecord
 from outbox.transport.readers import readers_by_topic
@@ -126,11 +125,6 @@ def copying_elsewhere(**redis):
 def scheduled(state, seconds=0.0, workers=1, **fields):
     schedule = ScheduleSummary("report", "hourly", None, PAUSED_AT, state, overdue_seconds=seconds)
     return queue(ledger=tables(QUEUE, schedules=[schedule], **fields), workers=workers)
-
-
-def unnamed_stream(idle):
-    """Return the unnamed outbox's stream of the topic, which the consumer ``old`` has polled."""
-    return {TOPIC: StreamState(1, 0, 0, [GroupState("old", 0, None, 1, 1, 0, idle_seconds=idle)])}
 
 
 def namesakes(database, topic):
@@ -311,16 +305,6 @@ CASES = {
         "stalled": (reporting(gaps=gaps("stalled")), "error"),
         "expired": (reporting(gaps=gaps("expired")), "error"),
         "in another outbox": (reporting(gaps=gaps("expired", f"{TOPIC}:outbox=eu")), None),
-    },
-    "consumer-outdated": {
-        "no report, polled 60 s ago": (producer(unnamed=unnamed_stream(60)), "error"),
-        "no report, polled 61 s ago": (producer(unnamed=unnamed_stream(61)), None),
-        "earlier version's report, which explains its backlog": (
-            producer(age=61, workers=0, consumer={"absent_outboxes": None}, unnamed=unnamed_stream(None)),
-            "error",
-        ),
-        "current version's report": (producer(workers=0, unnamed=unnamed_stream(None)), None),
-        "rolling upgrade": (producer(consumer={"absent_outboxes": None}, unnamed=unnamed_stream(None)), None),
     },
     "consumer-absent": {
         "stopped without a backlog": (producer(workers=0), None),

@@ -386,7 +386,7 @@ def test_worker_that_may_not_read_the_history_reports_everything_else(scene):
         database.execute(f"DROP OWNED BY {role}")
         database.execute(f"DROP ROLE {role}")
     found = trace(scene.outbox.settings(), uuid.UUID(event_id))
-    assert found.steps[-1].text.startswith(UNKNOWN + "its worker runs version 0.5.0 or earlier, or may not read")
+    assert found.steps[-1].text.startswith(UNKNOWN + "its worker reports no outcomes")
     assert [consumer.dead for consumer in found.consumers] == [1]
 
 

@@ -5,7 +5,6 @@ import pytest
 from outbox.cli.status_text import check_lines, status_lines
 from outbox.diagnostics.judge.problems import problems
 from outbox.diagnostics.judge.states import backlogs, consumer_states, state_without_outbox
-from outbox.transport import StreamState
 from tests.outbox.diagnostics.sites import (
     PAUSED_AT,
     QUEUE,
@@ -31,7 +30,6 @@ def silent(seconds, **fields):
 
 
 PAUSE = {"paused_at": PAUSED_AT, "paused_by": "deploy", "pause_reason": "upgrade"}
-OUTDATED = producer(workers=0, consumer={"absent_outboxes": None}, unnamed={TOPIC: StreamState(0, 0, 0, [])})
 LEFT = producer(age=300, idle=300, consumer={"topics": ["clicks"]}, published={"clicks": False})
 DEAD_JOB = queue(consumer={"failures": failures("dead", stream=QUEUE)})
 
@@ -86,7 +84,6 @@ CASES = {
     "limit, and stopped since": (producer(workers=0, consumer={"paused": "waiting"}), "absent", "No worker"),
     "Redis is down": (unavailable(), "failing", "Redis is unavailable"),
     "refused as a copy": (producer(workers=0, consumer={"refused_seconds": 1}), "failing", "refused as a copy"),
-    "outdated": (OUTDATED, "failing", "does not support named outboxes"),
     "backfill": (producer(age=300, consumer={"gaps": gaps("backfilling")}), "backfilling", "gap is backfilling"),
     "stalled backfill": (reporting(gaps=gaps("stalled")), "failing", "gap is stalled"),
     "expired gap": (reporting(gaps=gaps("expired")), "failing", "gap is expired"),

@@ -129,8 +129,7 @@ def test_dropped_group_is_not_declared_again(shards):
     shards.worker().run_once()
     shard = shards.add("eu")
     shards.publish(shard)
-    (missing,) = (each for each in examine(shard.settings()) if each.code == "group-missing")
-    assert missing.do.startswith("If `outbox status` reports consumer-outdated, upgrade")
+    assert [each.code for each in examine(shard.settings())].count("group-missing") == 1
     assert admin.drop_group(shard.settings(), "ledger", force=True) == [TOPIC]
     shard.stop()
     shard.resume()

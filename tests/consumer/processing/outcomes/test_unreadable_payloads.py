@@ -103,7 +103,6 @@ def test_without_another_payload_type_it_is_dead_lettered_at_once(fleet, databas
     fleet.start("paid")
     fleet.start("paid", "refunded", name="other")
     fleet.start("paid", "refunded", type="other")
-    fleet.reports["0.5.0"] = WorkerReport("ledger", "", "", [TOPIC], 1, 0, 0, [])
     assert worker.process(changes("refunded")) == [DEAD]
     assert database.dead == ["payload"]
     assert "consumer dead requeue ledger --reason payload" in caplog.text
