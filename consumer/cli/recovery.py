@@ -39,7 +39,6 @@ from outbox.settings import RelaySettings, address_from_environment, database_ad
 from outbox.store import Connection, Store
 from outbox.text.formatting import format_duration, plain
 from outbox.transport import Router, topic_of
-from outbox.transport.capabilities import capabilities_of
 
 #: A consumer seen within this period cannot be deregistered.
 _INACTIVE_SECONDS = 3600.0
@@ -177,11 +176,11 @@ def reconcile(
 
 def _clock_offsets(store: Store, outbox: Connection, transport: Router, topics: Iterable[str]) -> dict[str, float]:
     """Return the seconds by which the outbox's clock is ahead of each topic's Redis clock."""
-    times = capabilities_of(transport).publication_times
+    times = transport.publication_times
     offsets = {}
     for topic in topics:
         streams = [head.stream for head in store.batches.heads(outbox) if topic_of(head.stream) == topic]
-        if times and streams:
+        if streams:
             # In this order, a delay makes the start later, so a skipped event never appears to be missing.
             redis_seconds = times.now(streams) / 1000
             offsets[topic] = store.events.now(outbox).timestamp() - redis_seconds

@@ -12,8 +12,7 @@ from consumer.copies.statements import Query
 from consumer.ledger.checkpoints import Checkpoints
 from consumer.ledger.outboxes import KnownOutboxes
 from outbox.errors import AccessDenied, WrongKeyType
-from outbox.transport import Transport
-from outbox.transport.capabilities import capabilities_of
+from outbox.transport import Router
 from outbox.transport.naming import first_streams, qualified
 from outbox.transport.redis.outboxes import Listing, Recording
 from outbox.transport.redis.snapshots import SnapshotChannel
@@ -23,17 +22,15 @@ from outbox.transport.types import or_raise
 class Site:
     """Every method may raise `TransportError` and `DatabaseUnavailable`. Call them outside a step's transaction."""
 
-    def __init__(self, copies: Copies, query: Query, transport: Transport) -> None:
+    def __init__(self, copies: Copies, query: Query, transport: Router) -> None:
         self.copies = copies
         self._query = query
         self._transport = transport
-        self._capabilities = capabilities_of(transport)
         self._known = KnownOutboxes(copies.consumer, copies.schema)
 
     @property
     def channel(self) -> SnapshotChannel:
-        assert self._capabilities.snapshots is not None
-        return self._capabilities.snapshots
+        return self._transport.snapshots
 
     def unapplied(self, topic: str) -> Unapplied:
         return self._query(self.copies.unapplied, topic)
@@ -55,7 +52,6 @@ class Site:
 
     def _has_latest_checkpoint(self, consumer: str, topics: Sequence[str]) -> bool | None:
         """Return None if the database has no checkpoint of this consumer."""
-        assert self._capabilities.checkpoints is not None
         checkpoints = Checkpoints(consumer, self.copies.schema)
         writer = self._query(checkpoints.latest_writer)
         if writer is None:
@@ -63,7 +59,7 @@ class Site:
         streams = {*first_streams(topics), *self._query(checkpoints.load, []).positions}
         for outbox in self._query(self._known.all):
             streams.update(qualified(stream, outbox.name) for stream in first_streams([outbox.topic]))
-        replies = self._capabilities.checkpoints.read(consumer, sorted(streams)).values()
+        replies = self._transport.checkpoints.read(consumer, sorted(streams)).values()
         readable = [or_raise(reply) for reply in replies if not isinstance(reply, AccessDenied | WrongKeyType)]
         return any(checkpoint.writer == writer for stream in readable for checkpoint in stream.checkpoints)
 
@@ -73,11 +69,11 @@ class Site:
         Such a worker deletes the copy's state when it starts and every minute, so that the copy needs a fill.
         Redis is therefore not asked about a copy that is filled.
         """
-        if self._capabilities.workers is None or not (state.awaits_deployment or needs_fill(state, layout, source)):
+        if not (state.awaits_deployment or needs_fill(state, layout, source)):
             return False
         topic = state.topic
         try:
-            workers = self._capabilities.workers.read()
+            workers = self._transport.workers.read()
         except (AccessDenied, WrongKeyType):  # the worker's status report warns of that
             return False
         readers = [each for each in workers if each.consumer == self.copies.consumer and topic in each.topics]
@@ -88,8 +84,7 @@ class Site:
         return self._listing(topic).recordings.get(outbox)
 
     def _listing(self, topic: str) -> Listing:
-        assert self._capabilities.outboxes is not None
-        return or_raise(self._capabilities.outboxes.listings([topic])[topic])
+        return or_raise(self._transport.outboxes.listings([topic])[topic])
 
     def active_outboxes(self, topic: str) -> list[str]:
         """Return the names that Redis or the database knows, unless they are retired. Either may have lost some."""

@@ -70,7 +70,7 @@ def create_processor(
         on_overdue=on_overdue,
         url=settings.database_url.get_secret_value(),
         delays_barrier=lambda: context.acknowledgement_delay.is_active,
-        workers=context.capabilities.workers,
+        workers=context.transport.workers,
         on_other_schema=partial(_check_application_schema, settings),
     )
 

@@ -15,8 +15,7 @@ from consumer.worker.suspects import SuspectLock
 from outbox.retry import Stop
 from outbox.scheduler import Pace
 from outbox.telemetry import Observer
-from outbox.transport import Transport
-from outbox.transport.capabilities import Capabilities
+from outbox.transport import Router
 
 
 @dataclass(frozen=True, slots=True)
@@ -25,8 +24,7 @@ class WorkerContext:
 
     consumer: Consumer
     settings: ConsumerSettings
-    transport: Transport
-    capabilities: Capabilities  # of the transport
+    transport: Router
     gateway: Gateway
     name: str  # in the consumer group
     state: WorkerState

@@ -142,7 +142,7 @@ class CopyKeeper:
         return active or {"": None}
 
     def _claim_if_due(self, copy: KeptCopy, layout: Layout, source: Recording, state: State) -> State:
-        if state.is_claimed or self._context.capabilities.snapshots is None:
+        if state.is_claimed:
             return state
         resync: Resync | None
         if state.resync:

@@ -75,7 +75,7 @@ class FeedGuard:
     def __init__(self, context: WorkerContext, subscription: Subscription) -> None:
         self._consumer = context.consumer
         self._transport = context.transport
-        self._reports = context.capabilities.reports
+        self._reports = context.transport.reports
         self._query = context.gateway.query
         self._feeds = Feeds(context.consumer.name, context.settings.schema_name)
         self._subscription = subscription

@@ -37,8 +37,7 @@ from outbox.loggers import Logger
 from outbox.retry import Stop, is_database_unavailable, retry_until_done
 from outbox.telemetry import Observer, guarded
 from outbox.telemetry.health import outage_reason
-from outbox.transport import Transport
-from outbox.transport.capabilities import capabilities_of, warn_if_undeclared
+from outbox.transport import Router
 
 _log = Logger("consumer.worker")
 
@@ -71,7 +70,7 @@ class Worker:
         consumer: Consumer,
         settings: ConsumerSettings,
         *,
-        transport: Transport | None = None,
+        transport: Router | None = None,
         engine: sqlalchemy.Engine | None = None,
         observer: Observer | None = None,
         suspects: bool = True,
@@ -85,7 +84,7 @@ class Worker:
         self._settings = settings
         self._lifespan = LifespanUser(consumer)
         self._loop = HandlerLoop(selected_loop().application)
-        self._transport: Transport = transport or create_transport(settings)
+        self._transport = transport or create_transport(settings)
         self._own_engine = engine is None
         self._engine = engine or create_engine(consumer.name, settings)
         self._state = state or WorkerState.private()
@@ -102,7 +101,6 @@ class Worker:
             consumer=consumer,
             settings=settings,
             transport=self._transport,
-            capabilities=capabilities_of(self._transport),
             gateway=Gateway(self._engine, Ledger(consumer.name, settings.schema_name)),
             name=self._name,
             state=self._state,
@@ -113,7 +111,6 @@ class Worker:
             acknowledgement_delay=self._acknowledgement_delay,
         )
         self._pace = context.pace
-        warn_if_undeclared(self._transport, _log)
         self._parts = parts = Parts(
             context,
             crash_records=crash_records,

@@ -59,7 +59,7 @@ class OutboxTracker:
         self._consumer = context.consumer
         self._gateway = context.gateway
         self._subscription = subscription
-        self._registry = context.capabilities.outboxes
+        self._registry = context.transport.outboxes
         self._queries = KnownOutboxes(context.consumer.name, context.settings.schema_name)
         self._known: dict[_Key, KnownOutbox] = {}
         self._retiring: set[_Key] = set()  # retired according to the registry
@@ -86,8 +86,6 @@ class OutboxTracker:
         Raises:
             TransportError, DatabaseUnavailable: A server failed.
         """
-        if self._registry is None:
-            return
         if self._load_timer.is_due():
             self._load()
         for topic, listing in self._registry.listings(self._consumer.topics).items():

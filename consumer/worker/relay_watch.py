@@ -16,8 +16,7 @@ from outbox.errors import OutboxError, TransportError
 from outbox.loggers import Logger
 from outbox.store import Store, is_readable, read_only_transaction
 from outbox.text.spelling import closest_name
-from outbox.transport import Router, Transport, is_queue
-from outbox.transport.capabilities import capabilities_of
+from outbox.transport import Router, is_queue
 from outbox.transport.naming import topic_of
 
 _log = Logger("consumer.worker")
@@ -64,7 +63,7 @@ class RelayWatch:
         return None
 
 
-def log_unpublished_topics(consumer: Consumer, subscription: Subscription, transport: Transport) -> float | None:
+def log_unpublished_topics(consumer: Consumer, subscription: Subscription, transport: Router) -> float | None:
     """Name the topics that no relay has published or described, and return an infinite delay unless Redis failed.
 
     It is not a warning, because a topic whose producer has recorded nothing yet looks the same.
@@ -76,8 +75,8 @@ def log_unpublished_topics(consumer: Consumer, subscription: Subscription, trans
         for stream in subscription.published:
             if topic_of(stream) in unpublished and subscription.metadata([stream]):
                 unpublished.remove(topic_of(stream))
-        if unpublished and (registry := capabilities_of(transport).outboxes):
-            unpublished -= registry.recorded_topics(sorted(unpublished))
+        if unpublished:
+            unpublished -= transport.outboxes.recorded_topics(sorted(unpublished))
         existing = _other_topics(consumer, transport) if unpublished else set()
     except TransportError as error:
         _log.debug("cannot check for unpublished topics: %s", error)
@@ -96,10 +95,8 @@ def log_unpublished_topics(consumer: Consumer, subscription: Subscription, trans
     return math.inf
 
 
-def _other_topics(consumer: Consumer, transport: Transport) -> set[str]:
+def _other_topics(consumer: Consumer, transport: Router) -> set[str]:
     """Return the published topics that the consumer does not read. There are none if Redis denies SCAN."""
-    if not isinstance(transport, Router):
-        return set()
     published = transport.streams.scan_topics() or ()
     return {topic for topic in published if topic not in consumer.topics and not is_queue(topic)}
 

@@ -24,7 +24,7 @@ from consumer.worker.context import WorkerContext
 from consumer.worker.sources import claimed
 from consumer.worker.subscription import Subscription
 from outbox import clock
-from outbox.errors import AccessDenied, NodeUnavailable, SettingsError, TransportError, UndecodableEntry, WrongKeyType
+from outbox.errors import AccessDenied, NodeUnavailable, TransportError, UndecodableEntry, WrongKeyType
 from outbox.transport import Delivery, topic_of
 from outbox.transport.redis.checkpoints import StreamCheckpoints
 
@@ -45,13 +45,11 @@ class StartTimes:
         self._topics = context.consumer.topics
         self._start = context.consumer.start
         self._ledger = context.gateway.ledger
-        self._times = context.capabilities.publication_times
-        self._store = context.capabilities.checkpoints
+        self._times = context.transport.publication_times
+        self._store = context.transport.checkpoints
         self._subscription = subscription
         self._created_at = clock.monotonic()
         self._by_topic: dict[str, int | None] = {}  # Unix milliseconds by the Redis clock
-        if self._start == "latest" and self._times is None:
-            raise SettingsError(f'start: transport {type(context.transport).__name__} does not support "latest"')
 
     def of(self, stream: str) -> int | None:
         """Return the start time of a stream's topic, or None if the consumer skips nothing by time."""
@@ -71,9 +69,9 @@ class StartTimes:
 
     def _recover_or_choose(self, connection: Connection, streams: Sequence[str]) -> int | None:
         """Return the copy in Redis or, for a consumer that has never read the streams, the current time."""
-        if self._start != "latest" or self._times is None:
+        if self._start != "latest":
             return None
-        replies = self._store.read(self._ledger.consumer, streams) if self._store else {}
+        replies = self._store.read(self._ledger.consumer, streams)
         in_redis = [reply for reply in replies.values() if isinstance(reply, StreamCheckpoints)]
         if copies := [each.start_ms for each in in_redis if each.start_ms]:
             return min(copies)
@@ -98,7 +96,7 @@ class StartTimes:
         stored = self._ledger.retention.registered_starts(connection)
         self._by_topic |= {topic: stored[topic] for topic in self._topics if topic in stored}
         for topic, start_ms in self._by_topic.items():
-            if self._store and start_ms is not None:
+            if start_ms is not None:
                 self._store.save_start(self._ledger.consumer, self._subscription.published_of(topic), start_ms)
 
     def mark(self, deliveries: Sequence[Delivery]) -> set[str]:
@@ -108,7 +106,7 @@ class StartTimes:
             TransportError: Repeat the call before processing the deliveries.
         """
         unchecked = set[str]()
-        if not (self._times and any(self._by_topic.values())):
+        if not any(self._by_topic.values()):
             return unchecked
         candidates = defaultdict[str, list[Delivery]](list)
         for delivery in filter(self._may_be_old, claimed(deliveries)):

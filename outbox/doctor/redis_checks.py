@@ -284,8 +284,6 @@ def check_scripts(router: Router, streams: Sequence[str], settings: RelaySetting
 
 def check_presence(router: Router, consumer: str) -> Iterator[Finding]:
     """Check that a consumer's workers can detect each other's death."""
-    if router.presence is None:
-        return
     try:
         with closing(router.presence(consumer, uuid.uuid4())) as presence:
             presence.probe()

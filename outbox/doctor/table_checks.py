@@ -28,7 +28,7 @@ def check_recorded_tables(
         outbox = OutboxFacts(tables=tables, groups=groups_by_stream(store.groups.all(connection)))
     groups = [(stream, name) for stream, names in outbox.groups.items() for name in names]
     consumers: list[ConsumerStatus] = []
-    if router.reports and any(table.stale or not table.is_filled for table in outbox.tables):
+    if any(table.stale or not table.is_filled for table in outbox.tables):
         with suppress(TransportError):  # the checks of Redis report it
             consumers += router.reports.read().values()
     read_topics = {topic_of(stream) for stream, _ in groups}

@@ -67,8 +67,6 @@ def drop_group(settings: RelaySettings, name: str, *, force: bool = False, topic
 
 def _withdraw_report(transport: Router, name: str, topic: str | None) -> bool:
     """Remove one topic or all from a consumer's report, and return whether the report changed."""
-    if transport.reports is None:
-        return False
     if topic is not None:
         report = transport.reports.read().get(name)
         if report is None or topic not in report.topics:

@@ -32,8 +32,7 @@ from outbox.relay.streams import check_marker_owners
 from outbox.retry import Stop, retry_until_done
 from outbox.settings import RelaySettings
 from outbox.store import KEY, POSITION, TOPIC, Connection, Row, SelectionSummary, Store
-from outbox.transport import CONSUMER_NAME, Marker, Transport, replay_stream, stream_of
-from outbox.transport.capabilities import memory_share_of
+from outbox.transport import CONSUMER_NAME, Marker, Router, replay_stream, stream_of
 from outbox.transport.types import or_raise
 
 _log = Logger("outbox.replay")
@@ -92,7 +91,7 @@ class Step:
 def replay(
     store: Store,
     connection: Connection,
-    transport: Transport,
+    transport: Router,
     settings: RelaySettings,
     selection: Selection,
     *,
@@ -123,7 +122,7 @@ def replay(
 def replay_positions(
     store: Store,
     connection: Connection,
-    transport: Transport,
+    transport: Router,
     settings: RelaySettings,
     positions: Callable[[], Iterable[int]],
     *,
@@ -200,7 +199,7 @@ class _ReplayPublisher:
         self,
         store: Store,
         connection: Connection,
-        transport: Transport,
+        transport: Router,
         settings: RelaySettings,
         consumer: str | None,
         events_per_second: float | None,
@@ -364,7 +363,7 @@ class _ReplayPublisher:
         max_share = self._settings.max_memory_share
         if self._waiting:
             max_share -= _RESUME_BELOW
-        if memory_share_of(self._transport, stream) > max_share:
+        if self._transport.memory_usage.share_of(stream) > max_share:
             return "Redis memory usage exceeds OUTBOX_MAX_MEMORY_SHARE"
         limit = self._settings.max_stream_length
         if self._waiting:

@@ -108,7 +108,7 @@ def _retire_other(transport: Router, name: str, force: bool) -> list[str]:
     """Retire an outbox without its database. An empty name is the unnamed outbox of each topic that has named ones."""
     transport.select_namespace(Namespace())
     registry = transport.streams.outboxes
-    reports = transport.reports.read() if transport.reports else {}
+    reports = transport.reports.read()
     identity = registry.holder(name) if name else None
     if identity and _holds_lease(transport, identity):
         raise SettingsError(f"outbox {name} was not retired: its relay is running. Stop the relay first")

@@ -18,8 +18,7 @@ from outbox.store import Connection, Store
 from outbox.store.statements import TABLES
 from outbox.telemetry import Observer, guarded
 from outbox.telemetry.health import Heartbeat
-from outbox.transport import Router, Transport, Wait
-from outbox.transport.capabilities import capabilities_of
+from outbox.transport import Router, Wait
 from outbox.transport.naming import Namespace
 
 #: Time slice: the maximum for catching up a stream, and the minimum for sealing and publishing new events.
@@ -58,15 +57,14 @@ class RelayContext:
         is_lease_lost: `PublisherLease` has found that Redis lost the lease, and `LossTracker` has yet to announce it.
     """
 
-    def __init__(self, settings: RelaySettings, transport: Transport | None, observer: Observer | None) -> None:
+    def __init__(self, settings: RelaySettings, transport: Router | None, observer: Observer | None) -> None:
         self.settings = settings
-        self.transport: Transport = transport or Router.from_url(
+        self.transport = transport or Router.from_url(
             settings.redis_url.get_secret_value(),
             prefix=settings.key_prefix,
             timeout_seconds=settings.redis_timeout_seconds,
             wait=Wait(settings.wait_replicas, settings.wait_aof, settings.wait_timeout_seconds),
         )
-        self.capabilities = capabilities_of(self.transport)
         self.observe = guarded(observer)
         self.store = Store(settings.schema_name)
         self.restores = RestoreGuard("outbox", settings.schema_name, TABLES)

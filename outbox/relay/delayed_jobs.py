@@ -32,7 +32,7 @@ from outbox.scheduler import Timer
 from outbox.store import Connection
 from outbox.text.formatting import one_line
 from outbox.transport import is_queue
-from outbox.transport.queue.delays import DelayScan, QueueDelays
+from outbox.transport.queue.delays import DelayScan
 
 _log = Logger("outbox.relay")
 
@@ -60,7 +60,7 @@ class DelayedJobs:
         self._epochs = epochs
         self._sealer = sealer
         self._table = context.store.delayed
-        self._queues = context.capabilities.delays
+        self._queues = context.transport.delays
         self._topics: set[str] = set()  # queues that have copies
         self._cursors: dict[str, tuple[str, uuid.UUID]] = {}  # unfinished comparisons: `stored` field and next ID
         self._denied: list[str] = []  # missing privileges
@@ -76,7 +76,7 @@ class DelayedJobs:
             self._privilege_check.reset(_PRIVILEGE_CHECK_SECONDS)
         self._topics = set()
         with suppress(psycopg.errors.InsufficientPrivilege):  # reported when a job needs a copy
-            if self._queues and not self._denied:
+            if not self._denied:
                 self._topics = self._table.topics(connection)
         return self._topics
 
@@ -89,23 +89,22 @@ class DelayedJobs:
         Raises:
             TransportError: The queue cannot be used.
         """
-        if self._queues is None or not is_queue(name):
+        if not is_queue(name):
             return None
-        queues = self._queues
         until = self._context.slice_deadline()
         acked = max(self._streams.declared.get(name, {}).values(), default=0)
         through = acked
         try:
             while True:
-                scan = queues.scan(name, through, _COPY_SECONDS, _PAGE)
+                scan = self._queues.scan(name, through, _COPY_SECONDS, _PAGE)
                 before = through
                 through = max(through, self._copy(connection, name, scan))
                 if not scan.has_more or through == before or self._is_out_of_time(until):
                     break
             if not self._denied and (name in self._topics or scan.stored):
-                self._delete_cancelled(connection, queues, name, scan.cancelled)
+                self._delete_cancelled(connection, name, scan.cancelled)
                 self._release_due(connection, name, scan.now_ms / 1000 + _RELEASE_SECONDS, until)
-                self._restore_lost(connection, queues, name, scan, acked, through, until)
+                self._restore_lost(connection, name, scan, acked, through, until)
         # IntegrityError: the outbox has no partition for a released job, or a constraint rejects it.
         except (psycopg.errors.InsufficientPrivilege, psycopg.IntegrityError) as error:
             self._privilege_check.trigger()
@@ -135,7 +134,7 @@ class DelayedJobs:
             return scan.through
         return min(scan.through, scan.batches[0] - 1)
 
-    def _delete_cancelled(self, connection: Connection, queues: QueueDelays, name: str, cancelled: list[str]) -> None:
+    def _delete_cancelled(self, connection: Connection, name: str, cancelled: list[str]) -> None:
         if not cancelled:
             return
         ids = []
@@ -143,7 +142,7 @@ class DelayedJobs:
             with suppress(ValueError):  # written externally
                 ids.append(uuid.UUID(text))
         self._table.delete(connection, name, ids)
-        queues.forget_cancelled(name, cancelled)
+        self._queues.forget_cancelled(name, cancelled)
         self.has_backlog |= len(ids) == _PAGE
 
     def _release_due(self, connection: Connection, name: str, due_by: float, until: float) -> None:
@@ -153,7 +152,6 @@ class DelayedJobs:
     def _restore_lost(
         self,
         connection: Connection,
-        queues: QueueDelays,
         name: str,
         scan: DelayScan,
         acked: int,
@@ -170,21 +168,21 @@ class DelayedJobs:
         if scan.missing or epoch != str(self._epochs.current) or not batch.isdecimal() or int(batch) < acked:
             if not stored.startswith(_COMPARING):
                 stored = _COMPARING + secrets.token_hex(8)
-                if not queues.swap_stored(name, scan.stored, stored):
+                if not self._queues.swap_stored(name, scan.stored, stored):
                     return
-            if not self._compare(connection, queues, name, stored, until):
+            if not self._compare(connection, name, stored, until):
                 return
         current = f"{self._epochs.current}:{through}"
         if stored != current:
-            queues.swap_stored(name, stored, current)
+            self._queues.swap_stored(name, stored, current)
 
-    def _compare(self, connection: Connection, queues: QueueDelays, name: str, token: str, until: float) -> bool:
+    def _compare(self, connection: Connection, name: str, token: str, until: float) -> bool:
         """Release the copies that the queue lacks. Return False if the comparison must continue in the next pass."""
         started_with, first = self._cursors.pop(name, (token, _FIRST_ID))
         if started_with != token:
             first = _FIRST_ID
         while ids := self._table.ids(connection, name, first, _PAGE):
-            lost, finished = queues.check(name, ids)
+            lost, finished = self._queues.check(name, ids)
             if finished:
                 self._table.delete(connection, name, finished)
             released = 0

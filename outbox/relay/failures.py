@@ -40,7 +40,7 @@ class StreamFailures:
                 extra={"action": "stream_failed", "stream": name},
             )
         if error.code == "OOM":  # the memory check misses a server that hides its usage, and a batch that fills it
-            self._context.capabilities.drop_results()
+            self._context.transport.lists.drop_results()
         self.codes[name] = error.code
         self._context.observe(StreamFailed(name, error.code))
 

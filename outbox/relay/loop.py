@@ -40,8 +40,7 @@ from outbox.settings import RelaySettings
 from outbox.store import moves
 from outbox.telemetry import Observer, ReplicaWaitTimedOut, RoundFailed, StandBy
 from outbox.telemetry.health import outage_reason
-from outbox.transport import Transport
-from outbox.transport.capabilities import warn_if_undeclared
+from outbox.transport import Router
 
 _log = Logger("outbox.relay")
 
@@ -62,10 +61,9 @@ class Relay:
     """
 
     def __init__(
-        self, settings: RelaySettings, *, transport: Transport | None = None, observer: Observer | None = None
+        self, settings: RelaySettings, *, transport: Router | None = None, observer: Observer | None = None
     ) -> None:
         context = RelayContext(settings, transport, observer)
-        warn_if_undeclared(context.transport, _log)
         self.heartbeats = {"relay": context.heartbeat}
         streams = Streams(context)
         failures = StreamFailures(context)

@@ -103,7 +103,7 @@ class OutboxMaintenance:
 
         Its backlog would otherwise grow without limit. Expiring the backlog instead would leave a hole in the stream.
         """
-        discard = self._context.capabilities.discard_unread
+        discard = self._context.transport.streams.discard_unread
         newest = (name, marker.seq - 1, marker.seq)
         _, age = self._context.store.batches.range_totals(self._context.connect(), [newest])[newest]
         has_expired = age is None or age > self._context.settings.retention_seconds

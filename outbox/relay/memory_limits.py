@@ -24,7 +24,7 @@ from outbox.relay.streams import Streams
 from outbox.telemetry import Trimmed
 from outbox.telemetry.repeats import Throttle
 from outbox.transport import is_queue, topic_of
-from outbox.transport.redis.usage import MemoryUsage, NodeMemory
+from outbox.transport.redis.usage import NodeMemory
 
 _log = Logger("outbox.streams")
 
@@ -48,32 +48,24 @@ class MemoryLimits:
         self._context = context
         self._streams = streams
         self._limit = context.settings.max_memory_share
-        self._usage = context.capabilities.memory_usage
+        self._usage = context.transport.memory_usage
         self._full_nodes: set[str] = set()
         self._estimate_log = Throttle()
 
     def check(self, nodes: dict[str, NodeMemory] | None) -> set[str]:
         """Free dispensable memory if it is short, set the batch budget, and return the streams that must pause."""
         if nodes is None:
-            nodes = self._read_nodes()
+            nodes = self._usage.nodes()
         if self._full(nodes):
-            self._context.capabilities.drop_results()
-            nodes = self._read_nodes()
+            self._context.transport.lists.drop_results()
+            nodes = self._usage.nodes()
         oversized = self._oversized(nodes)
         if self._trim(oversized):
-            nodes = self._read_nodes()
+            nodes = self._usage.nodes()
             oversized = self._oversized(nodes)
         self._full_nodes = self._full(nodes)
         self._context.batch_budget_bytes = min(map(self._batch_budget, nodes.values()), default=sys.maxsize)
         return oversized | self._on_full_nodes(nodes)
-
-    def _read_nodes(self) -> dict[str, NodeMemory]:
-        if self._usage:
-            return self._usage.nodes()
-        share = self._context.transport.memory_share()
-        if share is None:
-            return {}
-        return {"": NodeMemory(share, sys.maxsize)}
 
     def _full(self, nodes: Mapping[str, NodeMemory]) -> set[str]:
         nearly_full = {name for name, node in nodes.items() if node.share > self._limit - _RESUME_BELOW}
@@ -85,18 +77,18 @@ class MemoryLimits:
             return set()
         names = set()
         for name, stream in self._streams.items():
-            node = self._usage.node_of(name) if self._usage else ""
+            node = self._usage.node_of(name)
             if node in self._full_nodes and (stream.paused == "memory" or nodes[node].share > self._limit):
                 names.add(name)
         return names
 
     def _oversized(self, nodes: Mapping[str, NodeMemory]) -> set[str]:
         """Return the lanes of oversized topics, except lanes that are within an equal part of the allowance."""
-        if self._usage is None or all(node.share <= self._limit * _RESUME_FRACTION for node in nodes.values()):
+        if all(node.share <= self._limit * _RESUME_FRACTION for node in nodes.values()):
             return set()
         candidates = [name for name in self._streams if self._is_candidate(name, nodes.get(self._usage.node_of(name)))]
         topics: dict[tuple[str, str], dict[str, float]] = defaultdict(dict)
-        for name, size in self._measure(self._usage, candidates).items():
+        for name, size in self._measure(candidates).items():
             node = self._usage.node_of(name)
             if node in nodes:  # the slot may have moved
                 topics[node, topic_of(name)][name] = size
@@ -126,9 +118,9 @@ class MemoryLimits:
     def _batch_budget(self, node: NodeMemory) -> int:
         return int(max(self._headroom(node) * _BATCH_FRACTION, node.max_bytes * _MIN_BATCH_FRACTION, _MIN_BATCH_BYTES))
 
-    def _measure(self, usage: MemoryUsage, names: Sequence[str]) -> dict[str, float]:
+    def _measure(self, names: Sequence[str]) -> dict[str, float]:
         """Return the bytes that count toward each stream's allowance."""
-        sizes = usage.streams(names)
+        sizes = self._usage.streams(names)
         if any(size.is_estimate for size in sizes.values()) and self._estimate_log.allows():
             _log.warning(
                 "Redis refuses MEMORY USAGE, so the relay estimates which streams fill its memory, and may pause them "

@@ -18,7 +18,7 @@ class PendingGaps:
 
     def __init__(self, context: RelayContext) -> None:
         self._context = context
-        self._reports = context.capabilities.reports
+        self._reports = context.transport.reports
         self.timer = context.pace.timer()
 
     def refresh(self) -> set[str]:

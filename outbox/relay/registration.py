@@ -21,10 +21,8 @@ from outbox.relay.streams import Streams
 from outbox.store import Connection, Group, Store
 from outbox.store.recorded_tables import recorded_topics
 from outbox.telemetry.repeats import Throttle
-from outbox.transport import Transport, is_queue, streams_of, topic_of
-from outbox.transport.capabilities import capabilities_of
+from outbox.transport import Router, is_queue, streams_of, topic_of
 from outbox.transport.naming import Namespace, first_streams
-from outbox.transport.redis.outboxes import OutboxRegistry
 from outbox.transport.types import or_raise
 
 _log = Logger("outbox.relay")
@@ -89,7 +87,7 @@ class Registrar:
         with suppress(NodeUnavailable):  # the node of the reports; the next registration reads them again
             self._declare_consumers(connection, streams)
         topics = {topic: lanes.get(topic, 1) for topic in map(topic_of, streams)}
-        errors = _registry(self._context.transport).register(namespace.outbox, topics)
+        errors = self._context.transport.outboxes.register(namespace.outbox, topics)
         self._timer.reset(_REGISTER_SECONDS)
         self._stream_count = len(self._streams)
         for topic, error in errors.items():
@@ -114,23 +112,20 @@ class Registrar:
 
     def _select(self, namespace: Namespace) -> None:
         if namespace != self._context.namespace:
-            select = self._context.capabilities.select_namespace
-            if select is None:
-                raise _unsupported(self._context.transport)
-            select(namespace)
+            self._context.transport.select_namespace(namespace)
             self._context.namespace = namespace
 
     def _verify_claim(self, connection: Connection) -> None:
         if name := self._context.namespace.outbox:
             with suppress(StreamUnusable):  # one node of a cluster; each stream also records its owner
-                if not _registry(self._context.transport).claim(name, self._store.epochs.identity(connection)):
+                if not self._context.transport.outboxes.claim(name, self._store.epochs.identity(connection)):
                     raise name_taken(name)
 
     def _declare_consumers(self, connection: Connection, streams: list[str]) -> None:
         """Declare a group for each consumer that has reported a stream's topic. A queue keeps its jobs without one."""
         missing = [
             Group(stream, consumer.name, 0)
-            for consumer in self._context.capabilities.reports.read().values()
+            for consumer in self._context.transport.reports.read().values()
             for stream in streams
             if topic_of(stream) in consumer.topics
             and topic_of(stream) not in consumer.refused_topics
@@ -142,7 +137,7 @@ class Registrar:
             self._streams.load_groups(connection)
 
 
-def propose_namespace(store: Store, connection: Connection, transport: Transport, name: str) -> Namespace:
+def propose_namespace(store: Store, connection: Connection, transport: Router, name: str) -> Namespace:
     """Return the namespace that an unnamed outbox would get with this name. Read-only.
 
     It keeps the unnamed streams that it has used. Their entries and consumers therefore need not move.
@@ -162,26 +157,23 @@ def propose_namespace(store: Store, connection: Connection, transport: Transport
     return Namespace(name, frozenset(used - foreign))
 
 
-def _described_streams(store: Store, connection: Connection, transport: Transport) -> list[str]:
+def _described_streams(store: Store, connection: Connection, transport: Router) -> list[str]:
     """Return the streams that this database's relays may have claimed for its recorded tables.
 
     Databases from one template share an identity, so only the publisher lease shows which of them made a claim.
     """
     topics = recorded_topics(connection, store.schema)
-    leases = capabilities_of(transport).leases
-    if not (topics and leases):
+    if not topics:
         return []
     lease = None
     with suppress(AccessDenied):  # such a relay publishes without a lease
-        _, lease = leases.read(store.epochs.identity(connection))
+        _, lease = transport.leases.read(store.epochs.identity(connection))
     if lease is None or lease.origin != store.leases.database(connection).origin:
         return []
     return first_streams(topics)
 
 
-def assign_name(
-    store: Store, connection: Connection, transport: Transport, name: str, force: bool = False
-) -> Namespace:
+def assign_name(store: Store, connection: Connection, transport: Router, name: str, force: bool = False) -> Namespace:
     """Claim a name for an unnamed outbox and store it. With `force`, take it from another database.
 
     Raises:
@@ -192,7 +184,7 @@ def assign_name(
     is_used = store.batches.newest(connection) or proposed.unnamed_topics
     if not is_used:  # databases from one unused template are separate outboxes, not copies
         identity = f"{store.epochs.created_microseconds(connection)}-{store.leases.database(connection).origin}"
-    if not _registry(transport).claim(name, identity, force=force):
+    if not transport.outboxes.claim(name, identity, force=force):
         raise name_taken(name)
     store.names.save(connection, proposed, identity)
     return store.names.namespace(connection, name)
@@ -203,18 +195,4 @@ def name_taken(name: str) -> SettingsError:
     return SettingsError(
         f"OUTBOX_NAME: the outbox in another database is already named {name!r}, so this one does not publish, and "
         "keeps its events. Give each database its own name. If this database replaces the other, run: outbox new-epoch"
-    )
-
-
-def _registry(transport: Transport) -> OutboxRegistry:
-    registry = capabilities_of(transport).outboxes
-    if registry is None:
-        raise _unsupported(transport)
-    return registry
-
-
-def _unsupported(transport: Transport) -> SettingsError:
-    return SettingsError(
-        f"OUTBOX_NAME: transport {type(transport).__name__} does not support named outboxes. If it wraps another "
-        "transport, forward that transport's `capabilities` attribute"
     )

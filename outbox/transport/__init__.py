@@ -1,9 +1,8 @@
 """The transport between the relay and consumers.
 
 * `protocol`, `types`, `naming`: the contract, its data types, and stream names.
-* `capabilities`: the optional features that a transport declares.
-* `inert`: the defaults of those features that can simply do nothing.
-* `stream`, `queue`: the Redis implementations. `router` selects one by stream name.
+* `stream`, `queue`: the Redis implementations. `router` selects one by stream name, and is what the relay and
+  the worker use.
 * `redis`: connections, cluster routing, scripts and ACL rules.
 * `shared_reads`: the periodic reads that share a round trip.
 * `losses`: the record of each outbox's latest data loss in Redis.
@@ -11,13 +10,11 @@
 * `copies`: the state of kept copies in those reports.
 * `readers`: which consumers of a recorded table have caught up with its migration, according to those reports.
 * `presence`: the subscriptions by which workers detect each other's death.
-* `memory`: an in-process implementation for tests.
 """
 
 from outbox.envelope import is_queue
-from outbox.transport.memory import MemoryTransport
 from outbox.transport.naming import CONSUMER_NAME, queue_of, replay_stream, stream_of, streams_of, topic_of
-from outbox.transport.protocol import OrderedTransport, PendingEntry, Transport
+from outbox.transport.protocol import PendingEntry, Transport
 from outbox.transport.queue import ListTransport
 from outbox.transport.redis.replies import is_too_old
 from outbox.transport.router import Router
@@ -49,8 +46,6 @@ __all__ = [
     "JobState",
     "ListTransport",
     "Marker",
-    "MemoryTransport",
-    "OrderedTransport",
     "Part",
     "PendingEntry",
     "QueueState",

@@ -8,8 +8,7 @@ A transport is a fast copy of the outbox that may lose data at any time. It guar
 * An entry that a group has read is pending until acknowledged, and other workers can claim it meanwhile.
 * A new group starts at the beginning of the stream.
 
-Every method reports server failures as `outbox.errors.TransportError`. Optional features are declared as in
-`outbox.transport.capabilities`.
+Every method reports server failures as `outbox.errors.TransportError`.
 """
 
 from __future__ import annotations
@@ -194,13 +193,3 @@ class PendingEntry(NamedTuple):
     receipt: str
     owner: str
     deliveries: int
-
-
-class OrderedTransport(Transport, Protocol):
-    """A transport whose streams can serve `Order.KEY` handlers."""
-
-    def pending_entries(self, group: str, counts: Mapping[str, int]) -> dict[str, list[PendingEntry]]:
-        """Return the first `counts[stream]` pending entries of each stream, lowest ID first, as one snapshot each.
-
-        A stream that is unusable or lacks the group has none.
-        """

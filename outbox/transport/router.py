@@ -1,18 +1,14 @@
-"""A transport that dispatches to queues or streams by name (`is_queue`)."""
+"""The Redis transport of the relay and the worker. It dispatches to queues or streams by name (`is_queue`)."""
 
 from __future__ import annotations
 
 import uuid
-from collections.abc import Callable, Mapping, Sequence
-from dataclasses import replace
-from functools import partial
+from collections.abc import Mapping, Sequence
 from typing import Literal
 
 from outbox.envelope import Run, is_queue
 from outbox.errors import NotYetSafe, SettingsError, TransportError
 from outbox.telemetry.tracing import traced
-from outbox.transport.capabilities import Capabilities, capabilities_of
-from outbox.transport.inert import NoReports
 from outbox.transport.losses import LossRecords
 from outbox.transport.naming import Namespace
 from outbox.transport.presence import Presence
@@ -32,27 +28,37 @@ class Router:
     Args:
         streams: The stream transport.
         lists: The queue transport, on the same servers.
-        reports: The consumers' status reports, on the same servers. Without it, workers do not report.
-        workers: The list of running workers, on the same servers. Without it, workers are not listed.
-        losses: The records of data loss, on the same servers. Without it, a relay only logs a loss.
-        presence: Creates a worker's `Presence` on the same servers. Without it, a dead worker's claims must expire.
+
+    Attributes:
+        checkpoints: Lets workers detect that their database was restored or copied.
+        backfills: Carries consumers' requests for old events to the relay.
+        snapshots: Carries the snapshots of recorded tables.
+        leases: Keeps relays on a copy of the database from publishing.
+        outboxes: The registry of named outboxes.
+        memory_usage: Lets the relay pause only the streams that fill the memory.
+        lost_entries: Tells workers which published events PostgreSQL has lost.
+        publication_times: When entries were published, for ``start="latest"``.
+        delays: Lets the relay keep long-delayed jobs in PostgreSQL.
+        reports: The consumers' status reports.
+        workers: The list of running workers.
+        losses: Each outbox's latest data loss in Redis.
     """
 
-    def __init__(
-        self,
-        streams: StreamTransport,
-        lists: ListTransport,
-        reports: ConsumerReports | None = None,
-        workers: WorkerRegistry | None = None,
-        losses: LossRecords | None = None,
-        presence: Callable[[str, uuid.UUID], Presence] | None = None,
-    ) -> None:
+    def __init__(self, streams: StreamTransport, lists: ListTransport) -> None:
         self.streams = streams
         self.lists = lists
-        self.reports = reports
-        self.workers = workers
-        self.losses = losses
-        self.presence = presence
+        self.checkpoints = streams.checkpoints
+        self.backfills = streams.backfills
+        self.snapshots = streams.snapshots
+        self.leases = streams.leases
+        self.outboxes = streams.outboxes
+        self.memory_usage = streams.memory_usage
+        self.lost_entries = streams.lost_entries
+        self.publication_times = streams.publication_times
+        self.delays = lists.delays
+        self.reports = ConsumerReports(streams.servers, streams.prefix)
+        self.workers = WorkerRegistry(streams.servers, streams.prefix)
+        self.losses = LossRecords(streams.servers, streams.prefix)
 
     @classmethod
     def from_url(
@@ -74,24 +80,6 @@ class Router:
         return cls(
             StreamTransport(servers, prefix, wait),
             ListTransport(servers, prefix, wait, claim_seconds=claim_seconds),
-            ConsumerReports(servers, prefix),
-            WorkerRegistry(servers, prefix),
-            LossRecords(servers, prefix),
-            partial(Presence, servers, prefix),
-        )
-
-    @property
-    def capabilities(self) -> Capabilities:
-        return replace(
-            capabilities_of(self.streams),
-            look=self.look,
-            reports=self.reports or NoReports(),
-            workers=self.workers,
-            losses=self.losses,
-            presence=self.presence,
-            delays=capabilities_of(self.lists).delays,
-            drop_results=capabilities_of(self.lists).drop_results,
-            select_namespace=self.select_namespace,
         )
 
     @property
@@ -100,7 +88,10 @@ class Router:
         return self.streams.namespace
 
     def select_namespace(self, namespace: Namespace) -> None:
-        """See `Capabilities.select_namespace`."""
+        """Make all later calls take one outbox's local stream names.
+
+        Workers need qualified names, so they cannot share a transport with the relay of a named outbox.
+        """
         self.streams.select_namespace(namespace)
         self.lists.select_namespace(namespace)
 
@@ -190,6 +181,10 @@ class Router:
         return self.of(stream).info(stream)
 
     # --- the consumer's side ---
+
+    def presence(self, consumer: str, token: uuid.UUID) -> Presence:
+        """Create the subscription by which other workers detect this worker's death at once."""
+        return Presence(self.streams.servers, self.streams.prefix, consumer, token)
 
     def open(self, group: str, streams: Sequence[str]) -> dict[str, TransportError]:
         return self._transport_for(streams).open(group, streams)

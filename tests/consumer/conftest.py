@@ -13,8 +13,8 @@ from consumer import Consumer
 from consumer.settings import ConsumerSettings
 from consumer.worker import Worker
 from outbox.postgres import connections
-from outbox.transport import MemoryTransport
 from tests.support import bank, wallet
+from tests.support.memory_transport import MemoryTransport
 from tests.support.wallet import Database
 
 

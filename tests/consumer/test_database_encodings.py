@@ -18,7 +18,7 @@ from outbox import Event, record
 from outbox.postgres import connections, schema
 from outbox.relay import Relay
 from outbox.settings import RelaySettings
-from outbox.transport import MemoryTransport
+from outbox.transport import StreamTransport
 from tests.support.encodings import encoded_database
 from tests.support.relay_harness import drain
 from tests.support.wallet import APPLIED, DEAD, PARKED, RETRY, TOPIC, Database, again, deliveries, entry
@@ -72,14 +72,15 @@ def processor(url: str, consumer: Consumer) -> Iterator[Processor]:
     engine.dispose()
 
 
-def test_relay_publishes_any_payload_and_any_stored_key(url: str, encoding: str) -> None:
+def test_relay_publishes_any_payload_and_any_stored_key(url: str, encoding: str, redis_url: str, prefix: str) -> None:
     with psycopg.connect(url) as connection:  # in the database's own encoding
         record(connection, Event(topic="t", type="e", key="é", payload=TEXT))
         connection.execute(b"SELECT outbox_record('t', 'e', p_key => '\xe9', p_payload => '1')")
-    transport = MemoryTransport()
-    with closing(Relay(RelaySettings(database_url=url, redis_url="redis://unused"), transport=transport)) as relay:
+    with closing(Relay(RelaySettings(database_url=url, redis_url=redis_url, key_prefix=prefix))) as relay:
         drain(relay)
-    events = [each.event() for each in deliveries(*transport.entries("t"))]
+    with closing(StreamTransport.from_url(redis_url, prefix=prefix)) as transport:
+        transport.open("reader", ["t"])
+        events = [each.event() for each in transport.read("reader", "test", ["t"], 10, 0)]
     latin_key = "é" if encoding == "LATIN1" else "\\xe9"
     assert [(event.key, event.payload) for event in events] == [("é", TEXT), (latin_key, 1)]
 

@@ -33,6 +33,7 @@ from outbox.transport import StreamTransport
 from tests.proof import history
 from tests.support import loop_clock
 from tests.support.forkserver import ROOT, Child
+from tests.support.routing import routed
 
 TOPIC = "accounts"
 
@@ -164,6 +165,8 @@ class RelayHarness:
         return RelaySettings(**(given | {"backoff_max_seconds": 0.2} | options))
 
     def relay(self, *, transport: Any = None, observer: Any = None, **options: Any) -> Relay:
+        if isinstance(transport, StreamTransport):
+            transport = routed(transport)
         made = Relay(self.settings(**options), transport=transport, observer=observer)
         self._stack.callback(made.close)
         return made
@@ -322,7 +325,7 @@ class DiesAfterPublish(StreamTransport):
 def main() -> None:
     settings = RelaySettings()
     address = settings.redis_url.get_secret_value()
-    Relay(settings, transport=DiesAfterPublish.from_url(address, prefix=settings.key_prefix)).run()
+    Relay(settings, transport=routed(DiesAfterPublish.from_url(address, prefix=settings.key_prefix))).run()
 
 
 if __name__ == "__main__":

@@ -13,8 +13,8 @@ from consumer.worker import Worker
 from outbox import clock
 from outbox.relay import Relay
 from outbox.settings import RelaySettings
-from outbox.transport.memory import MemoryTransport
 from tests.support import loop_clock
+from tests.support.memory_transport import MemoryTransport
 from tests.support.paths import ROOT
 from tests.support.waiting import eventually
 

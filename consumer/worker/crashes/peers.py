@@ -70,11 +70,10 @@ class PeerWatch:
         self._thread: threading.Thread | None = None
 
     def start(self) -> None:
-        """Start the thread, if the transport supports it."""
-        create_presence = self._context.capabilities.presence
-        if create_presence is None or self._context.stopping.is_set():
+        """Start the thread, unless the worker is stopping."""
+        if self._context.stopping.is_set():
             return
-        self._presence = create_presence(self._context.consumer.name, self.own.token)
+        self._presence = self._context.transport.presence(self._context.consumer.name, self.own.token)
         _subscriptions.add(self._presence)
         thread = threading.Thread(target=self._run, name="watch-peers", daemon=True)
         with suppress(RuntimeError):  # the thread limit must not stop the worker

@@ -24,7 +24,6 @@ from consumer.worker.restores.gaps import GapTracker
 from consumer.worker.sources import claimed
 from consumer.worker.subscription import Subscription
 from consumer.worker.suspects import SUSPECT_AFTER
-from outbox.errors import SettingsError
 from outbox.transport import Delivery, PendingEntry, topic_of
 from outbox.transport.types import READ_BYTES, bytes_of
 
@@ -70,9 +69,7 @@ class Sequencer:
         self._locked = locked
         self._wait_for_prefetch = wait_for_prefetch
         self._available = available
-        if context.capabilities.pending_entries is None:
-            raise SettingsError(f"consumer {self._group}: Order.KEY needs a transport with a pending_entries method")
-        self._pending_entries = context.capabilities.pending_entries
+        self._transport = context.transport
         self._behind: set[str] = set()  # streams that may have pending entries that this worker does not own
         self._next_scan = context.pace.timer()
         self._resting_scan_seconds = context.settings.claim_seconds / 4
@@ -117,7 +114,7 @@ class Sequencer:
         owned = self._receipts()
         admitted = list[Delivery]()
         counts = {name: len(owned[name]) + len(new) for name, new in by_stream.items() if name in self._lanes.streams}
-        for stream, entries in self._pending_entries(self._group, counts).items():
+        for stream, entries in self._transport.pending_entries(self._group, counts).items():
             new = by_stream[stream]
             known = owned[stream]
             for receipt, owner, _ in entries:
@@ -151,7 +148,8 @@ class Sequencer:
         owned = self._receipts()
         found = list[Delivery]()
         self._next_scan.reset(self._context.settings.check_seconds, self._resting_scan_seconds)
-        listed = self._pending_entries(self._group, {stream: len(owned[stream]) + _PAGE for stream in sorted(streams)})
+        counts = {stream: len(owned[stream]) + _PAGE for stream in sorted(streams)}
+        listed = self._transport.pending_entries(self._group, counts)
         for stream, entries in listed.items():
             start = next((n for n, entry in enumerate(entries) if entry.receipt not in owned[stream]), len(entries))
             if start == len(entries):

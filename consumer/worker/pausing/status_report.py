@@ -12,7 +12,6 @@ from consumer.worker.outboxes import OutboxTracker
 from outbox.errors import AccessDenied, TransportError, WrongKeyType
 from outbox.loggers import Logger
 from outbox.telemetry.repeats import Throttle
-from outbox.transport.inert import NoReports
 from outbox.transport.reports import Pause
 
 if TYPE_CHECKING:
@@ -35,7 +34,7 @@ class StatusReporter:
         self._copies = copies
         self._outboxes = outboxes
         self._consumer = context.consumer
-        self._reports = context.capabilities.reports
+        self._reports = context.transport.reports
         self._gateway = context.gateway
         self._timer = context.pace.timer()
         self._denial_log = Throttle()
@@ -53,8 +52,6 @@ class StatusReporter:
         """
         paused_at = pause.since if pause else None
         state = paused, paused_topics, failing, paused_at
-        if isinstance(self._reports, NoReports):  # skip the queries too
-            return
         if state == self._state and not self._timer.is_due():
             return
         consumer = self._consumer

@@ -36,7 +36,7 @@ from outbox.telemetry import Paused
 from outbox.telemetry.repeats import Throttle
 from outbox.transport import Delivery, batch_number
 from outbox.transport.naming import batch_source
-from outbox.transport.redis.checkpoints import CheckpointStore, StreamCheckpoints
+from outbox.transport.redis.checkpoints import StreamCheckpoints
 
 _log = Logger("consumer.worker")
 
@@ -96,7 +96,7 @@ class CheckpointWriter:
 
 
 class Checkpointer:
-    """Saves and verifies one worker's checkpoints. Does nothing on a transport that cannot store them.
+    """Saves and verifies one worker's checkpoints.
 
     Args:
         on_gap: Called after a gap was opened.
@@ -110,14 +110,14 @@ class Checkpointer:
         self._group = context.consumer.name
         self._topics = context.consumer.topics
         self._takeover_seconds = context.settings.takeover_seconds
-        self._read_stream_states = context.capabilities.look
+        self._read_stream_states = context.transport.look
         self._gateway = context.gateway
         self._pace = context.pace
         self._observe = context.observe
         self._gaps = context.gateway.ledger.gaps
         self._queries = Checkpoints(self._group, context.settings.schema_name)
-        self._store = context.capabilities.checkpoints
-        self._reports = context.capabilities.reports
+        self._store = context.transport.checkpoints
+        self._reports = context.transport.reports
         self._subscription = subscription
         self._on_gap = on_gap
         self.is_replaced = False
@@ -139,10 +139,9 @@ class Checkpointer:
             StaleConsumer: This database must not process events now.
             TransportError, DatabaseUnavailable: A server failed.
         """
-        if self._store:
-            self._subscription.withhold(self._check(self._store, has_unacknowledged))
-            self.is_replaced = False
-            self._touch_timer.reset(self._takeover_seconds / CHECKS_PER_TAKEOVER)
+        self._subscription.withhold(self._check(has_unacknowledged))
+        self.is_replaced = False
+        self._touch_timer.reset(self._takeover_seconds / CHECKS_PER_TAKEOVER)
 
     def stay_active(self) -> bool:
         """Stay active without a commit. Return False if a server has changed, or another worker has done something.
@@ -151,7 +150,7 @@ class Checkpointer:
             TransportUnavailable, DatabaseUnavailable: A server failed.
         """
         writer = self._writer
-        if not (self._store and writer):
+        if not writer:
             return False
         stored = self._gateway.query(self._queries.load, [writer.id])
         if stored.server != self.server or stored.seqs.get(writer.id, -1) < writer.seq:
@@ -173,10 +172,10 @@ class Checkpointer:
                 number = batch_number(label.decode(errors="replace")) or 0
                 self._batches[source] = max(self._batches.get(source, 0), number)
         streams = {delivery.stream for delivery in deliveries}.difference(self._rejected)
-        if not (self._store and streams):
+        if not streams:
             return ()
         if not (self._writer and self._writer.advance(self._batches) and self._writer.server == self.server):
-            self._check(self._store, has_unacknowledged=True)
+            self._check(has_unacknowledged=True)
         if not self._writer:
             return streams.difference(self._rejected)
         self._advanced |= streams
@@ -188,7 +187,7 @@ class Checkpointer:
         Only a worker that can commit to its database is active. Otherwise it would keep out that database's successor.
         """
         writer = self._writer
-        if not (self._store and writer and self._touch_timer.is_due()):
+        if not (writer and self._touch_timer.is_due()):
             return
         is_confirmed = writer.confirm(self._takeover_seconds)
         self.is_replaced = False
@@ -201,8 +200,6 @@ class Checkpointer:
 
     def has_active_peer(self) -> bool:
         """From any thread: return whether another worker has recently reached its database. Needs only Redis."""
-        if not self._store:
-            return False
         writer = self._writer  # read once, because the worker's thread may replace it
         own = writer.id if writer else None
         found = self._store.read(self._group, self._subscription.streams)
@@ -217,15 +214,15 @@ class Checkpointer:
         """Mark this worker as stopped, so that a restored database need not wait before it takes over."""
         writer = self._writer
         self._writer = None
-        if self._store and writer:
+        if writer:
             self._store.leave(self._group, self._subscription.streams, writer.id)
 
-    def _check(self, store: CheckpointStore, has_unacknowledged: bool) -> _Failures:
+    def _check(self, has_unacknowledged: bool) -> _Failures:
         """Compare Redis with the database, open any gaps, and save a new checkpoint. Return the streams that failed."""
         self._gateway.query(self._gateway.ledger.restores.require_complete)
         # The order matters: each acknowledgement in `positions` has a checkpoint in `found`.
         positions = self._read_positions(self._take_due_positions())
-        found, failed = self._read_checkpoints(store)
+        found, failed = self._read_checkpoints()
         if not found:
             return failed
         writers = {checkpoint.writer for stream in found.values() for checkpoint in stream.checkpoints}
@@ -266,7 +263,7 @@ class Checkpointer:
             name: replace(stream, checkpoints=[each for each in stream.checkpoints if each in obsolete])
             for name, stream in found.items()
         }
-        errors = store.save_verified(self._group, replaced, writer.id, writer.seq)
+        errors = self._store.save_verified(self._group, replaced, writer.id, writer.seq)
         unsaved = self._handle_errors(errors)
         verified = {name: positions[name] for name in positions if name in found and name not in errors}
         if verified and not (comparison.foreign or failed):
@@ -295,7 +292,7 @@ class Checkpointer:
     def _read_positions(self, streams: list[str]) -> dict[str, str | None]:
         """Return the batch through which the group has acknowledged each stream, or None where that is unknown."""
         positions: dict[str, str | None] = {}
-        if not (self._read_stream_states and streams):
+        if not streams:
             return positions
         for stream, state in self._read_stream_states(streams).items():
             if not isinstance(state, TransportError):  # reading the stream reports the error
@@ -306,10 +303,10 @@ class Checkpointer:
                     positions[stream] = None
         return positions
 
-    def _read_checkpoints(self, store: CheckpointStore) -> tuple[dict[str, StreamCheckpoints], _Failures]:
+    def _read_checkpoints(self) -> tuple[dict[str, StreamCheckpoints], _Failures]:
         """Return the checkpoints, and the streams that failed. Raise an error if too few remain for a comparison."""
         streams = [name for name in self._subscription.streams if self._rejected.get(name, Timer()).is_due()]
-        replies = store.read(self._group, streams)
+        replies = self._store.read(self._group, streams)
         failed = self._handle_errors({name: each for name, each in replies.items() if isinstance(each, TransportError)})
         found = {name: reply for name, reply in replies.items() if isinstance(reply, StreamCheckpoints)}
         for name in found:
@@ -336,8 +333,8 @@ class Checkpointer:
 
     def _refuse(self, is_copy: bool, is_permanent: bool) -> NoReturn:
         error = StaleConsumer(self._group, is_copy=is_copy, is_permanent=is_permanent)
-        if self._store:  # wake the other database's workers: they must now commit to stay active
-            self._store.touch(self._group, self._subscription.published, uuid.UUID(int=0))
+        # Wake the other database's workers: they must now commit to stay active.
+        self._store.touch(self._group, self._subscription.published, uuid.UUID(int=0))
         self._observe(Paused(self._group, dead_letters=False, waiting=False, copy=is_copy))
         if is_copy:
             with suppress(TransportError):

@@ -29,7 +29,6 @@ from outbox.scheduler import Timer
 from outbox.telemetry import OpenGaps
 from outbox.telemetry.repeats import Throttle
 from outbox.transport import streams_of
-from outbox.transport.redis.backfill import BackfillChannel
 
 _log = Logger("consumer.worker")
 
@@ -57,7 +56,7 @@ def register_new_topics(context: WorkerContext, connection: Connection) -> None:
 def record_start(context: WorkerContext, connection: Connection, streams: Sequence[str]) -> None:
     """Record where the consumer begins in streams that it has not read yet."""
     consumer = context.consumer
-    if consumer.has_queues or (context.capabilities.backfills is None and consumer.start is None):
+    if consumer.has_queues:
         return
     for stream in streams:
         context.gateway.ledger.gaps.skip(connection, stream, *_first_batch(context, stream))
@@ -100,7 +99,7 @@ class GapTracker:
     ) -> None:
         self._consumer = context.consumer
         self._transport = context.transport
-        self._channel = context.capabilities.backfills
+        self._channel = context.transport.backfills
         self._observe = context.observe
         self._subscription = subscription
         self._poller = poller
@@ -155,11 +154,8 @@ class GapTracker:
             for gap in gaps:
                 if gap.state == "expired" or (gap.state == "skipped" and gap.events):
                     continue
-                if self._channel is None:
-                    self._ledger.gaps.start_clock(connection, gap)  # so that it is reported as stalled
-                    continue
                 try:
-                    wait, served = self._step(connection, self._channel, gap)
+                    wait, served = self._step(connection, gap)
                 except NodeUnavailable:  # older events may be missing, but the backfill has not stalled
                     must_wait = self._consumer.has_key_order
                 except StreamUnusable as error:
@@ -204,25 +200,25 @@ class GapTracker:
             return self._load(connection)
         return found
 
-    def _step(self, connection: Connection, channel: BackfillChannel, gap: Gap) -> tuple[float, bool]:
+    def _step(self, connection: Connection, gap: Gap) -> tuple[float, bool]:
         """Apply the reply or send the request. Return the next poll delay, and whether a relay seems to be serving."""
         name = self._consumer.name
         request = self._requests.setdefault(gap.request, _Request(clock.monotonic()))
         waited = clock.monotonic() - request.seen_at
         delay = min(max(waited * _POLL_FRACTION, _BUSY_SECONDS), _IDLE_SECONDS)
-        reply = channel.reply_to(name, gap.stream, gap.request)
+        reply = self._channel.reply_to(name, gap.stream, gap.request)
         if reply:
             self._ledger.gaps.start_clock(connection, gap)
             if not self._backfiller.apply(connection, gap, reply):
                 return min(delay, _PAGE_SECONDS), True
-            channel.delete_reply(name, gap.stream)
+            self._channel.delete_reply(name, gap.stream)
             # A comparison that waits for the group's acknowledgements returns the same position.
             has_advanced = reply.done or reply.listed or reply.after != gap.after
             if has_advanced:
                 return 0.0, True
             return _PAGE_SECONDS, True
         if request.resend.is_due():
-            channel.send(name, gap.stream, self._backfiller.request(connection, gap))
+            self._channel.send(name, gap.stream, self._backfiller.request(connection, gap))
             request.resend.reset(_RESEND_SECONDS)
             # No relay replies for a stream that never had events, and that is not a stall.
             if gap.idle_seconds is None and self._transport.info(gap.stream).keep_seconds is not None:

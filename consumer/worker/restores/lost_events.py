@@ -51,7 +51,7 @@ _ERRORS = {
 
 
 class LostEventTracker:
-    """Follows the lists of one worker's streams. Does nothing for queues, or on a transport without the lists."""
+    """Follows the lists of one worker's streams. Does nothing for queues."""
 
     def __init__(
         self, context: WorkerContext, subscription: Subscription, feeds: FeedGuard, report_soon: Callable[[], None]
@@ -61,7 +61,7 @@ class LostEventTracker:
         self._consumer = context.consumer
         self._gateway = context.gateway
         self._ledger = context.gateway.ledger
-        self._lists = None if context.consumer.has_queues else context.capabilities.lost_entries
+        self._lists = None if context.consumer.has_queues else context.transport.lost_entries
         self._queries = LostEvents(self._ledger.consumer, self._ledger.schema)
         self._outboxes = KnownOutboxes(self._ledger.consumer, self._ledger.schema)
         self._actions = OperatorActions(self._ledger.consumer, self._ledger.schema)

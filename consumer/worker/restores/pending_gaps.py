@@ -21,7 +21,7 @@ class PendingGapReporter:
 
     def __init__(self, context: WorkerContext) -> None:
         self._name = context.consumer.name
-        self._reports = context.capabilities.reports
+        self._reports = context.transport.reports
         self._timer = context.pace.timer()
         self._reported: list[str] | None = None
 

@@ -15,7 +15,7 @@ from outbox import clock
 from outbox.errors import TransportError
 from outbox.loggers import Logger
 from outbox.scheduler import Timer
-from outbox.transport.workers import IDLE_REPORT_SECONDS, RunningCall, WorkerRegistry, WorkerReport, sum_by_type
+from outbox.transport.workers import IDLE_REPORT_SECONDS, RunningCall, WorkerReport, sum_by_type
 
 _log = Logger("consumer.worker")
 
@@ -43,13 +43,12 @@ class WorkerListing:
         self._thread: threading.Thread | None = None
 
     def start(self) -> None:
-        if registry := self._context.capabilities.workers:
-            # Pydantic may complete a model here, which must not happen in another thread while a handler uses it.
-            self._payloads = self._context.consumer.handler_table.payload_digests()
-            thread = threading.Thread(target=self._run, args=(registry,), name="list-worker", daemon=True)
-            with suppress(RuntimeError):  # the thread limit must not stop the worker
-                thread.start()
-                self._thread = thread
+        # Pydantic may complete a model here, which must not happen in another thread while a handler uses it.
+        self._payloads = self._context.consumer.handler_table.payload_digests()
+        thread = threading.Thread(target=self._run, name="list-worker", daemon=True)
+        with suppress(RuntimeError):  # the thread limit must not stop the worker
+            thread.start()
+            self._thread = thread
 
     def close(self) -> None:
         """From any thread: remove the worker from the list."""
@@ -57,7 +56,8 @@ class WorkerListing:
         if self._thread:
             self._thread.join(_CLOSE_SECONDS)
 
-    def _run(self, registry: WorkerRegistry) -> None:
+    def _run(self) -> None:
+        registry = self._context.transport.workers
         started = clock.monotonic()
         next_report = Timer()
         next_purge = Timer()

@@ -202,7 +202,7 @@ def _read_job(transport: Router, queue: str, job_id: uuid.UUID) -> JobState | No
 
 def read_outcomes(site: Site) -> OutcomeFacts | None:
     """Return what the consumers have reported about this outbox's events, or None if Redis fails."""
-    if site.store is None or site.transport.reports is None:
+    if site.store is None:
         return None
     try:
         reports = site.transport.reports.read_outcomes()

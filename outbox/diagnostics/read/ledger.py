@@ -45,7 +45,7 @@ def stored_consumers(connection: Connection, schema: str) -> dict[str, ConsumerS
 
 def leftover_consumers(connection: Connection, schema: str, transport: Router, names: Collection[str]) -> set[str]:
     """Return those of `names` that report from another database or schema, or none if Redis fails."""
-    if not (names and transport.reports):
+    if not names:
         return set()
     extension = consumer_extension()
     try:

@@ -13,7 +13,6 @@ from outbox.envelope import is_queue
 from outbox.errors import AccessDenied, StreamUnusable, TransportError, WrongKeyType
 from outbox.relay.streams import check_marker_owners, is_other_outbox
 from outbox.transport import Marker, QueueState, Router, StreamState, queue_of, topic_of
-from outbox.transport.capabilities import capabilities_of
 from outbox.transport.losses import LossRecord
 from outbox.transport.naming import first_streams
 from outbox.transport.reports import ConsumerStatus
@@ -82,7 +81,7 @@ def read_queues(transport: Router, outbox: OutboxFacts) -> list[QueueState]:
 def read_reports(site: Site, stored: Collection[str]) -> ReportFacts:
     """Return the reports, given the consumers that have rows in the database."""
     transport = site.transport
-    reports = transport.reports.read() if transport.reports else {}
+    reports = transport.reports.read()
     with site.timeout():
         leftovers = leftover_consumers(site.connection, site.consumer_schema, transport, reports.keys() & stored)
     return ReportFacts(reports, read_workers(transport), leftovers)
@@ -91,7 +90,7 @@ def read_reports(site: Site, stored: Collection[str]) -> ReportFacts:
 def read_workers(transport: Router) -> list[WorkerReport]:
     """Return the workers whose reports are on time. Returns none if the ACL denies access."""
     try:
-        workers = transport.workers.read() if transport.workers else []
+        workers = transport.workers.read()
     except (AccessDenied, WrongKeyType):
         return []
     return [worker for worker in workers if not worker.is_overdue]
@@ -99,8 +98,8 @@ def read_workers(transport: Router) -> list[WorkerReport]:
 
 def count_checkpoint_workers(transport: Router, consumers: Iterable[ConsumerStatus]) -> dict[str, int]:
     """Count running workers. Each saves checkpoints in the unnamed outbox's streams, whichever outboxes it reads."""
-    store = capabilities_of(transport).checkpoints
-    return store.count_workers({each.name: first_streams(each.topics) for each in consumers}) if store else {}
+    store = transport.checkpoints
+    return store.count_workers({each.name: first_streams(each.topics) for each in consumers})
 
 
 def read_published_topics(transport: Router, topics: Collection[str], identity: str) -> dict[str, bool]:
@@ -125,7 +124,7 @@ def read_published_topics(transport: Router, topics: Collection[str], identity: 
 def read_losses(transport: Router, topics: Collection[str], identity: str = "") -> list[LossFacts]:
     """Return the latest loss of the outbox with this identity, and of each other one that affected `topics`."""
     try:
-        records = transport.losses.read() if transport.losses else {}
+        records = transport.losses.read()
     except StreamUnusable:  # the ACL denies the key, or its node is unavailable
         return []
     losses = []

@@ -79,8 +79,7 @@ class TopicBacklog:
         """Return the topic's consumers that are running and not paused, by the rules of the status."""
         # A new consumer has only a report. After Redis has lost its data, a consumer has only its declared group.
         known = {name: ConsumerStatus(name, [self.topic]) for names in groups.values() for name in names}
-        if self.transport.reports:
-            known |= self.transport.reports.read()
+        known |= self.transport.reports.read()
         readers = [each for each in known.values() if self.topic in each.topics]
         checkpoints = count_checkpoint_workers(self.transport, readers)
         listed = read_workers(self.transport)

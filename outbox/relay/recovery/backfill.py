@@ -6,8 +6,6 @@ the next page when it has processed this one. That bounds the replay stream and 
 
 from __future__ import annotations
 
-import math
-
 from outbox import clock
 from outbox.envelope import RUN_AT, wire
 from outbox.errors import StreamUnusable, TransportError
@@ -24,7 +22,6 @@ from outbox.store import Row
 from outbox.store.statements import DATA, EVENT_ID, HEADERS, TYPE
 from outbox.telemetry.repeats import Throttle
 from outbox.transport import is_queue, replay_stream, topic_of
-from outbox.transport.capabilities import memory_share_of
 from outbox.transport.redis.backfill import BackfillChannel, BackfillReply, BackfillRequest
 from outbox.transport.redis.snapshots import SNAPSHOT_SUFFIX, SnapshotRequest
 
@@ -59,7 +56,7 @@ class BackfillServer:
         self._streams = streams
         self._epochs = epochs
         self._delayed = delayed
-        self._channel = context.capabilities.backfills
+        self._channel = context.transport.backfills
         self._full_poll = context.pace.timer()
         self._resting_poll_seconds = 5 * context.settings.check_seconds
         self._active_poll = Timer()
@@ -70,8 +67,6 @@ class BackfillServer:
     @property
     def due_at(self) -> float:
         """The time of the next poll for requests."""
-        if self._channel is None:
-            return math.inf
         if self._served_at:
             return min(self._full_poll.due_at, self._active_poll.due_at)
         return self._full_poll.due_at
@@ -85,8 +80,6 @@ class BackfillServer:
 
     def run_due(self) -> None:
         """Serve requests for one time slice, the least recently served first. Skips streams just found without any."""
-        if self._channel is None:
-            return
         if self._context.counts.sealed or self._context.counts.repaired:  # a request may have arrived meanwhile
             self.without_requests = frozenset()
         streams = [stream for stream in self._streams_due() if stream not in self.without_requests]
@@ -201,7 +194,7 @@ class BackfillServer:
         target = replay_stream(topic_of(span.stream), span.consumer)
         state = transport.inspect(target, groups=[span.consumer], keep_seconds=0)
         capacity = min(_PAGE_EVENTS, settings.max_stream_length - state.length)
-        if capacity <= 0 or memory_share_of(transport, target) > settings.max_memory_share:
+        if capacity <= 0 or transport.memory_usage.share_of(target) > settings.max_memory_share:
             return None
         writer = ReplayWriter(transport, settings)
         expected = state.marker

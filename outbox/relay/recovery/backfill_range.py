@@ -127,8 +127,8 @@ class BackfillRange:
 
     def _skip_before_start(self) -> None:
         """Advance past the batches that a consumer with ``start="latest"`` does not want."""
-        times = self._context.capabilities.publication_times
-        if self.request.start_ms is None or times is None:
+        times = self._context.transport.publication_times
+        if self.request.start_ms is None:
             return
         # In this order, a delay between the two clocks makes the range longer, never shorter.
         now = self._context.store.events.now(self._connection).timestamp()

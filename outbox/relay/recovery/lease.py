@@ -11,7 +11,6 @@ renewals.
 from __future__ import annotations
 
 import hashlib
-import math
 from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import dataclass, replace
@@ -30,8 +29,7 @@ from outbox.store import Connection, Store, is_readable, moves
 from outbox.store.leases import Database, LeaseRecord
 from outbox.telemetry.repeats import Throttle
 from outbox.text.formatting import one_line
-from outbox.transport import Marker, Transport
-from outbox.transport.capabilities import capabilities_of
+from outbox.transport import Marker, Router
 from outbox.transport.redis.lease import Lease, Leases
 
 _log = Logger("outbox.relay")
@@ -60,7 +58,7 @@ class PublisherLease:
         self._context = context
         self._on_lost = on_lost
         self._store = Store(context.settings.schema_name)  # without the fence, which is stale after a server change
-        self._leases = context.capabilities.leases
+        self._leases = context.transport.leases
         self._target = _target(context.settings)
         self._timer = context.pace.timer()
         self._held = ""  # the instance for which this relay last renewed
@@ -71,8 +69,6 @@ class PublisherLease:
     @property
     def due_at(self) -> float:
         """The time of the next renewal."""
-        if self._leases is None:
-            return math.inf
         return self._timer.due_at
 
     def run_due(self) -> None:
@@ -85,8 +81,6 @@ class PublisherLease:
         Raises:
             StaleRelay: This database may not publish. See also the subclass `RelayRefused`.
         """
-        if self._leases is None:
-            return
         try:
             self._hold(connection, self._leases)
         except psycopg.errors.InsufficientPrivilege as error:
@@ -253,11 +247,9 @@ class Candidate:
             return None
         return cls(store.epochs.identity(connection), here, store.leases.record(connection))
 
-    def refusal(self, transport: Transport) -> str | None:
+    def refusal(self, transport: Router) -> str | None:
         """Return why a relay on this database is or would be refused. None also if Redis cannot be queried."""
-        leases = capabilities_of(transport).leases
-        if leases is None:
-            return None
+        leases = transport.leases
         try:
             now, lease = leases.read(self.outbox)
         except TransportError:
@@ -266,7 +258,7 @@ class Candidate:
         return str(refusal) if refusal else None
 
 
-def refusal_reason(store: Store, connection: Connection, transport: Transport) -> str | None:
+def refusal_reason(store: Store, connection: Connection, transport: Router) -> str | None:
     """Return `Candidate.refusal` for the database behind the connection."""
     candidate = Candidate.read(store, connection)
     if candidate is None:
@@ -274,15 +266,13 @@ def refusal_reason(store: Store, connection: Connection, transport: Transport) -
     return candidate.refusal(transport)
 
 
-def force_acquire(store: Store, connection: Connection, transport: Transport) -> None:
+def force_acquire(store: Store, connection: Connection, transport: Router) -> None:
     """Assign the lease to this database unconditionally. Its next renewal clears a recorded refusal.
 
     Raises:
         TransportError: Redis failed.
     """
-    leases = capabilities_of(transport).leases
-    if leases is None:
-        return
+    leases = transport.leases
     here = store.leases.database(connection)
     outbox = store.epochs.identity(connection)
     try:

@@ -45,7 +45,7 @@ class LossTracker:
         self._context = context
         self._streams = streams
         self._epochs = epochs
-        self._records = context.capabilities.losses
+        self._records = context.transport.losses
         self._loss: LossRecord | None = None  # the latest loss; `_pending` replaces its attribute of that name
         self._stored: LossRecord | None = None  # as last read from Redis or written there
         self._pending: dict[str, int] = {}  # `LossRecord.pending`, by local stream name
@@ -140,7 +140,7 @@ class LossTracker:
 
     def _read(self) -> None:
         """Adopt the record in Redis if another relay has changed it, or Redis has lost it. Delete expired records."""
-        if self._records is None or not self._backoff.is_due():
+        if not self._backoff.is_due():
             return
         try:
             records = self._records.read()
@@ -165,7 +165,7 @@ class LossTracker:
                 self._pending.setdefault(name, through)
 
     def _write(self) -> None:
-        if self._records is None or self._loss is None or self._loss.has_expired or not self._backoff.is_due():
+        if self._loss is None or self._loss.has_expired or not self._backoff.is_due():
             return
         qualify = self._context.namespace.qualify
         record = replace(self._loss, pending={qualify(name): through for name, through in self._pending.items()})

@@ -54,7 +54,7 @@ class LostEventFinder:
         self._context = context
         self._streams = streams
         self._failures = failures
-        self._lists = context.capabilities.lost_entries
+        self._lists = context.transport.lost_entries
         self._reported: dict[str, Marker] = {}
         self._scan_timed_out = False  # the outbox is too large to scan
 
@@ -65,7 +65,7 @@ class LostEventFinder:
             NodeUnavailable: The reports' node is down.
         """
         lanes = self._context.settings.lanes
-        reports = self._context.capabilities.reports.read().values()
+        reports = self._context.transport.reports.read().values()
         topics = {topic for report in reports for topic in report.topics}
         return [name for topic in topics for name in streams_of(topic, lanes.get(topic, 1))]
 
@@ -120,7 +120,7 @@ class LostEventFinder:
         stream = self._streams.get(name)  # None if it has no retained batch
         tail = _Tail(after=stream.needed if stream else 0)
         labels = set[str]()
-        if self._lists is None or is_queue(name):
+        if is_queue(name):
             tail.ids = self._context.transport.ids_after(name, tail.after, _MAX_COMPARED)
             tail.has_replay = self._context.transport.info(name).replayed is not None
             return tail
@@ -180,5 +180,5 @@ class LostEventFinder:
             for event_id, receipt in zip(tail.ids, tail.receipts, strict=False)
             if event_id not in known and entry_order(receipt)[0] >= since_ms
         ]
-        if self._lists and lost:
+        if lost:
             self._lists.add(name, lost)

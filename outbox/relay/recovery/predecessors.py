@@ -14,8 +14,7 @@ from outbox.errors import SettingsError, StreamUnusable
 from outbox.relay.recovery.succession import EXPIRY_SECONDS
 from outbox.relay.streams import is_other_outbox
 from outbox.store import Connection, Store
-from outbox.transport import Transport
-from outbox.transport.capabilities import capabilities_of
+from outbox.transport import Router
 
 #: The owner of a stream. It is ``other`` unless it was in a database with this one's name and one of these applies:
 #:
@@ -27,7 +26,7 @@ PREDECESSORS = ("dropped", "silent")
 
 
 def classify_owners(
-    store: Store, connection: Connection, transport: Transport, streams: Collection[str]
+    store: Store, connection: Connection, transport: Router, streams: Collection[str]
 ) -> dict[str, Owner]:
     """Classify the owners of those streams that belong to another outbox."""
     identity = store.epochs.identity(connection)
@@ -37,13 +36,12 @@ def classify_owners(
     return {stream: classes[owner] for stream, owner in foreign.items()}
 
 
-def _classify(store: Store, connection: Connection, transport: Transport, owner: str) -> Owner:
+def _classify(store: Store, connection: Connection, transport: Router, owner: str) -> Owner:
     here = store.leases.database(connection)
     now = 0
     lease = None
-    if leases := capabilities_of(transport).leases:
-        with suppress(StreamUnusable):
-            now, lease = leases.read(owner)
+    with suppress(StreamUnusable):
+        now, lease = transport.leases.read(owner)
     if lease is None or lease.name != here.name:
         return "other"
     system, _, oid = lease.origin.partition(":")

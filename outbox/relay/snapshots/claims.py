@@ -62,9 +62,9 @@ class TopicClaims:
 
     def _claim(self, lanes: list[str]) -> str | None:
         """Return the first lane that another outbox has claimed meanwhile. The order makes one of two rivals win."""
-        channel = self._context.capabilities.snapshots
+        channel = self._context.transport.snapshots
         for lane in lanes:
-            if channel and not channel.claim(lane, self._epochs.identity):
+            if not channel.claim(lane, self._epochs.identity):
                 return lane
         return None
 

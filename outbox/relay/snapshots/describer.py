@@ -17,7 +17,7 @@ from outbox.scheduler import Timer
 from outbox.store.snapshots import Snapshots
 from outbox.telemetry.repeats import Throttle
 from outbox.text.formatting import one_line
-from outbox.transport.redis.outboxes import OutboxRegistry, Recording
+from outbox.transport.redis.outboxes import Recording
 
 _log = Logger("outbox.relay")
 
@@ -72,15 +72,13 @@ class Describer:
             self._maintain()
 
     def _read(self) -> None:
-        capabilities = self._context.capabilities
         try:
             connection = self._context.connect()
             recordings, has_snapshots = self._snapshots.describe(
                 connection, self._epochs.current, self._epochs.identity
             )
             self._has_tables = bool(recordings)
-            if capabilities.snapshots and capabilities.outboxes:
-                self._describe(capabilities.outboxes, recordings, has_snapshots)
+            self._describe(recordings, has_snapshots)
         except psycopg.ProgrammingError as error:
             self._retry.reset(_REPEAT_SECONDS)
             self._has_tables = self._snapshots.has_recordings(self._context.connect())
@@ -94,25 +92,25 @@ class Describer:
             self._timer.reset(_REPEAT_SECONDS)
             self._log_failure(error)
 
-    def _describe(self, registry: OutboxRegistry, recordings: dict[str, Recording], has_snapshots: bool) -> None:
+    def _describe(self, recordings: dict[str, Recording], has_snapshots: bool) -> None:
         self._streams.recorded_topics = set(recordings)
         is_repeating = self._repetition.is_due()
         for topic in sorted({*recordings, *self._described}):
             if is_repeating or topic in self._refused or recordings.get(topic) != self._described.get(topic):
-                self._store(registry, topic, recordings.get(topic))
+                self._store(topic, recordings.get(topic))
         self._described = recordings
         if is_repeating:
             self._repetition.reset(self._context.pace.delay(_REPEAT_SECONDS))  # due with a read
         if is_repeating and has_snapshots:
             self._server.scanner.delete_unread()
 
-    def _store(self, registry: OutboxRegistry, topic: str, recording: Recording | None) -> None:
+    def _store(self, topic: str, recording: Recording | None) -> None:
         namespace = self._context.namespace
         name = namespace.outbox if namespace.is_named(topic) else None
         self._refused.discard(topic)
         try:
             if self._server.claims.acquire(topic):
-                registry.describe(name or "", topic, recording)
+                self._context.transport.outboxes.describe(name or "", topic, recording)
             elif recording:
                 self._refused.add(topic)
         except NodeUnavailable:  # it is stored again within a minute, and the node's streams report the outage

@@ -104,7 +104,7 @@ class Maintainer:
         if not changes:
             return
         try:
-            consumers = self._context.capabilities.reports.read().values()
+            consumers = self._context.transport.reports.read().values()
         except TransportError:  # in a cluster, the streams may be available without the reports
             return
         connection = self._context.connect()

@@ -57,11 +57,8 @@ class PendingEvents:
 
     def _first_of_topic(self, connection: Connection, consumer: str, streams: list[str]) -> Batch | None:
         """Return the first batch that the group has not acknowledged in every lane, if there is one."""
-        look = self._context.capabilities.look
-        if look is None:
-            raise _Unproven
         batches = []
-        for stream, state in look(streams).items():
+        for stream, state in self._context.transport.look(streams).items():
             if isinstance(state, TransportError) or state.missing:
                 raise _Unproven
             if batch := self._first_of_stream(connection, consumer, stream, state):

@@ -51,9 +51,7 @@ class SnapshotServer:
         self._plans: dict[str, _Plan] = {}  # by topic
 
     def serve(self, consumer: str, topic: str, request: SnapshotRequest) -> None:
-        channel = self._context.capabilities.snapshots
-        if channel is None:
-            return
+        channel = self._context.transport.snapshots
         try:
             reply = self._reply(self._context.connect(), consumer, topic, request)
         except Unreadable as error:

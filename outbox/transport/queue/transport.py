@@ -30,7 +30,6 @@ import logging
 import uuid
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
-from dataclasses import replace
 from itertools import groupby
 from typing import Final
 
@@ -40,7 +39,6 @@ from outbox import clock
 from outbox.envelope import QUEUE_PREFIX, Event, wire
 from outbox.errors import AccessDenied, TransportError, WrongKeyType
 from outbox.loggers import Logger
-from outbox.transport.capabilities import Capabilities
 from outbox.transport.naming import Namespace, qualified
 from outbox.transport.queue.bulk import BulkJobs
 from outbox.transport.queue.claims import RECLAIM_LIMIT, QueueClaims
@@ -108,10 +106,6 @@ class ListTransport(RelayedTransport):
         self._claims = QueueClaims(self._scripts, claim_ms, kept)
         self.delays = QueueDelays(self._scripts)
         self.bulk = BulkJobs(self._scripts, self._streams, lambda stream: self.namespace.qualify(stream), kept)
-
-    @property
-    def capabilities(self) -> Capabilities:
-        return replace(super().capabilities, delays=self.delays, drop_results=self._drop_results)
 
     def select_namespace(self, namespace: Namespace) -> None:
         super().select_namespace(namespace)
@@ -347,7 +341,11 @@ class ListTransport(RelayedTransport):
             return list(filter(None, map(self.namespace.localize, registered)))
         return registered
 
-    def _drop_results(self) -> None:
+    def drop_results(self) -> None:
+        """Make room for new events by deleting the results of completed jobs. Never raises `TransportError`.
+
+        Results are best-effort, and no consumer would free them.
+        """
         with suppress(TransportError):  # an ACL for topics alone denies the registry, and publishing reports outages
             self._scripts.on_each(self._registered(), SETTLE, ("drop",), logging.DEBUG)
 

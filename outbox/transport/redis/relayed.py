@@ -21,7 +21,6 @@ import redis
 
 from outbox.envelope import Run
 from outbox.errors import NotYetSafe, SettingsError, TransportError, TransportUnavailable
-from outbox.transport.capabilities import Capabilities
 from outbox.transport.naming import Namespace
 from outbox.transport.redis.backfill import BackfillChannel
 from outbox.transport.redis.checkpoints import CheckpointStore
@@ -67,7 +66,7 @@ class RelayedTransport:
         self.snapshots = SnapshotChannel(self._servers, self._key)
         self.checkpoints = CheckpointStore(self._servers, prefix)
         self.outboxes = OutboxRegistry(self._servers, prefix)
-        self._usage = MemoryUsage(self._servers, self._script, self._key)
+        self.memory_usage = MemoryUsage(self._servers, self._script, self._key)
         self.namespace = Namespace()
 
     @classmethod
@@ -91,25 +90,17 @@ class RelayedTransport:
         return cls(servers, prefix, wait)
 
     @property
-    def capabilities(self) -> Capabilities:
-        return Capabilities(
-            checkpoints=self.checkpoints,
-            look=self.look,
-            backfills=self.backfills,
-            snapshots=self.snapshots,
-            leases=self.leases,
-            outboxes=self.outboxes,
-            select_namespace=self.select_namespace,
-            memory_usage=self._usage,
-        )
-
-    @property
     def servers(self) -> Server | Cluster:
         """The connections, for `outbox.transport.shared_reads`."""
         return self._servers
 
+    @property
+    def prefix(self) -> str:
+        """The prefix of every key."""
+        return self._prefix
+
     def select_namespace(self, namespace: Namespace) -> None:
-        """See `Capabilities.select_namespace`."""
+        """See `outbox.transport.Router.select_namespace`."""
         self.namespace = namespace
 
     @abstractmethod
@@ -245,7 +236,7 @@ class RelayedTransport:
 
     def memory_share(self) -> float | None:
         """In a cluster, report the fullest reachable node. With evenly spread lanes, the others are close to it."""
-        return max((node.share for node in self._usage.nodes().values()), default=None)
+        return max((node.share for node in self.memory_usage.nodes().values()), default=None)
 
     def leave(self, streams: Sequence[str], keep_seconds: int, oldest: int | None, stays_seconds: int = 0) -> None:
         fields = ("keep", keep_seconds, "stays", stays_seconds, *(() if oldest is None else ("oldest", oldest)))

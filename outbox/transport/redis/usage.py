@@ -63,6 +63,11 @@ class MemoryUsage:
             raise failures[0]
         return usage
 
+    def share_of(self, stream: str) -> float:
+        """Return the used fraction of the memory of the node that stores a stream, or 0 if it has no limit."""
+        node = self.nodes().get(self.node_of(stream))
+        return node.share if node else 0.0
+
     def node_of(self, stream: str) -> str:
         """Return the name of the primary that stores a stream."""
         return self._servers.node_of(self._key(stream))

@@ -15,12 +15,12 @@ from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace
 from datetime import datetime
+from functools import cached_property
 from itertools import groupby
 from operator import attrgetter
 from typing import Any
 
 from outbox.errors import GroupLost, TransportError
-from outbox.transport.capabilities import Capabilities
 from outbox.transport.naming import is_replay_stream, topic_of
 from outbox.transport.protocol import PendingEntry
 from outbox.transport.redis.owners import owner_call, set_owners
@@ -53,15 +53,13 @@ class StreamTransport(RelayedTransport):
 
     _PUBLISH = Script.of("stream/marker", "redis/pieces", "stream/publish")
 
-    @property
-    def capabilities(self) -> Capabilities:
-        return replace(
-            super().capabilities,
-            pending_entries=self.pending_entries,
-            lost_entries=LostEntries(self._servers, self._key),
-            publication_times=PublicationTimes(self._script),
-            discard_unread=self._discard_unread,
-        )
+    @cached_property
+    def lost_entries(self) -> LostEntries:
+        return LostEntries(self._servers, self._key)
+
+    @cached_property
+    def publication_times(self) -> PublicationTimes:
+        return PublicationTimes(self._script)
 
     def close(self) -> None:
         for (group, consumer), replies in self._servers.unread().items():
@@ -82,7 +80,8 @@ class StreamTransport(RelayedTransport):
         key = self._key(stream)
         return key, (b"XRANGE", key, "-", "+", b"COUNT", 1)
 
-    def _discard_unread(self, stream: str, marker: Marker) -> int:
+    def discard_unread(self, stream: str, marker: Marker) -> int:
+        """Empty a stream that has this marker and no group, and return the number of entries."""
         (reply,) = self._script(_DISCARD, [(stream, (marker,))])
         return int(or_raise(reply))
 

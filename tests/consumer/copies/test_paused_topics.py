@@ -7,7 +7,6 @@ import pytest
 from consumer import Order, Retry
 from consumer.cli import app
 from consumer.operations.doctor import examine
-from outbox.transport.capabilities import capabilities_of
 from tests.consumer.copies.test_shared_types import SAVED, copy_parts, copy_products, create, store
 from tests.support import cached_cli
 from tests.support.copies import copying
@@ -29,7 +28,7 @@ def command(services, *arguments):
 
 
 def report(worker):
-    return capabilities_of(worker._transport).reports.read()["store"]
+    return worker._transport.reports.read()["store"]
 
 
 def fail_products(services):

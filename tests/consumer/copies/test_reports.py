@@ -158,7 +158,7 @@ def test_copy_is_filled_again_when_the_last_worker_without_it_has_stopped(servic
     services.create()
     old = services.worker(_ignoring())
     old._parts.listing.start()
-    services.until(old._transport.capabilities.workers.read)
+    services.until(old._transport.workers.read)
     new = services.start()
     new._parts.listing.start()
     services.loops.remove(new)
@@ -180,7 +180,7 @@ def test_command_deletes_nothing_beside_a_worker_that_does_not_keep_the_copy(ser
     services.relay()
     old = services.worker(_ignoring())
     old._parts.listing.start()
-    services.until(old._transport.capabilities.workers.read)
+    services.until(old._transport.workers.read)
     services.store.execute("INSERT INTO prices VALUES (9)")
     assert services.resync() == Differences(missing=3, kept=1)
 

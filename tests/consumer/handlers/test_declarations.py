@@ -11,7 +11,8 @@ from consumer.processing.processor import Processor
 from consumer.testing import Rehearsal
 from consumer.testing.events import stream_fields
 from outbox import Event, EventType, SettingsError
-from outbox.transport import Delivery, MemoryTransport
+from outbox.transport import Delivery
+from tests.support.memory_transport import MemoryTransport
 from tests.support.waiting import eventually
 
 

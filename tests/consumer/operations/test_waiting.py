@@ -23,9 +23,9 @@ from consumer.operations import dead_letters
 from consumer.operations.waiting import give_up
 from consumer.processing.processor import Processor
 from consumer.worker import Worker
-from outbox.transport import MemoryTransport
 from tests.support.cached_cli import invoke
 from tests.support.job_commands import JobCommands, mailer
+from tests.support.memory_transport import MemoryTransport
 from tests.support.waiting import eventually
 from tests.support.wallet import APPLIED, DEAD, DUPLICATE, TOPIC, Database, credit, deliveries, entry
 

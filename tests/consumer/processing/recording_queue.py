@@ -16,7 +16,8 @@ from consumer.settings import ConsumerSettings
 from consumer.worker import Worker
 from outbox.envelope import uuid7
 from outbox.errors import TransportUnavailable
-from outbox.transport import Delivery, MemoryTransport, Settled
+from outbox.transport import Delivery, Settled
+from tests.support.memory_transport import MemoryTransport
 from tests.support.waiting import eventually
 
 QUEUE = "queue/mail"

@@ -14,7 +14,6 @@ from consumer import Consumer, Envelope, Order, Reject, Retry
 from consumer.processing.processor import Processor
 from consumer.worker import Worker
 from outbox.errors import SettingsError
-from outbox.transport.memory import MemoryTransport
 from tests.consumer.processing.outcomes.retries import (
     APPLIED,
     DEAD,
@@ -26,6 +25,7 @@ from tests.consumer.processing.outcomes.retries import (
     fails,
 )
 from tests.consumer.processing.outcomes.retries import start as start
+from tests.support.memory_transport import MemoryTransport
 from tests.support.waiting import eventually, run_steps
 from tests.support.wallet import (
     SOON,

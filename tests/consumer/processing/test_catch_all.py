@@ -9,8 +9,8 @@ from consumer.processing.outcomes import APPLIED, IGNORED, PARKED
 from consumer.processing.processor import Processor
 from consumer.testing import Rehearsal
 from outbox import Event, Job
-from outbox.transport import MemoryTransport
 from tests.support.bank import Bank, delivery
+from tests.support.memory_transport import MemoryTransport
 from tests.support.waiting import eventually
 
 

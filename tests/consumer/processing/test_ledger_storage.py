@@ -20,8 +20,8 @@ from consumer.worker import Worker
 from outbox.envelope import uuid7
 from outbox.postgres import connections
 from outbox.postgres import schema as schemas
-from outbox.transport import MemoryTransport
 from tests.support.catalog import existing_partitions
+from tests.support.memory_transport import MemoryTransport
 from tests.support.waiting import flush_statistics
 from tests.support.wallet import (
     APPLIED,

@@ -13,13 +13,14 @@ import pytest
 from consumer import Envelope, Order
 from consumer.worker import Worker
 from outbox.errors import SettingsError
-from outbox.transport import Claim, Delivery, MemoryTransport
+from outbox.transport import Claim, Delivery
 from tests.support import loop_clock
 from tests.support.failing_handlers import (
     APPLIED,
     RETRY,
     bad,
 )
+from tests.support.memory_transport import MemoryTransport
 from tests.support.proxy import Proxy, port_of, through
 from tests.support.waiting import eventually
 from tests.support.wallet import TOPIC, Database, entry, rename, wallet

@@ -11,8 +11,9 @@ import pytest
 from consumer import Consumer
 from consumer.worker.deliveries import Deliveries
 from outbox.errors import StreamUnusable, TransportUnavailable
-from outbox.transport import Claim, MemoryTransport
+from outbox.transport import Claim
 from tests.support import loop_clock
+from tests.support.memory_transport import MemoryTransport
 from tests.support.waiting import eventually
 from tests.support.wallet import TOPIC, entry
 

@@ -9,7 +9,7 @@ from consumer.processing.outcomes import APPLIED, LOCKED, Item
 from consumer.worker.deliveries import BLOCKED, FETCHED, FINISHED, RUNNING, UNSTARTED, Deliveries, State
 from outbox.errors import StaleConsumer, TransportUnavailable
 from outbox.retry import Stop
-from outbox.transport import MemoryTransport
+from tests.support.memory_transport import MemoryTransport
 
 
 class Scene:

@@ -19,8 +19,8 @@ from consumer.worker import Worker
 from outbox.envelope import uuid7
 from outbox.errors import DatabaseUnavailable
 from outbox.postgres import connections
-from outbox.transport import MemoryTransport
 from tests.support.failing_handlers import bad, errors, three
+from tests.support.memory_transport import MemoryTransport
 from tests.support.wallet import TOPIC, Database, credit, deliveries, entry
 
 APPLIED, DUPLICATE, STALE, IGNORED, DEAD, RETRY, PARKED, LOCKED = Outcome

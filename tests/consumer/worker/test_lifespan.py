@@ -16,8 +16,8 @@ from consumer.testing import Rehearsal
 from consumer.worker import Worker
 from outbox import Event
 from outbox.errors import SettingsError
-from outbox.transport import MemoryTransport
 from tests.support.consumer_harness import TOPIC
+from tests.support.memory_transport import MemoryTransport
 from tests.support.waiting import eventually
 
 Start = Callable[..., Worker]

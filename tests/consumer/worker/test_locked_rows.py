@@ -24,9 +24,9 @@ from consumer.processing.processor import Processor
 from consumer.worker import Worker
 from outbox.envelope import uuid7
 from outbox.postgres import connections
-from outbox.transport import MemoryTransport
 from tests.support import loop_clock
 from tests.support.failing_handlers import bad, errors, three
+from tests.support.memory_transport import MemoryTransport
 from tests.support.waiting import eventually
 from tests.support.wallet import TOPIC, Database, deliveries, entry, rename, wallet
 

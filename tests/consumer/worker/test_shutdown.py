@@ -20,7 +20,7 @@ from consumer.runtime.shutdown import EXIT_CODE, draining
 from consumer.settings import ConsumerSettings
 from consumer.worker import Worker
 from outbox.errors import TransportUnavailable
-from outbox.transport import Delivery, MemoryTransport
+from outbox.transport import Delivery
 from tests.support.consumer_harness import (
     TOPIC,
     ConsumerHarness,
@@ -30,6 +30,7 @@ from tests.support.consumer_harness import (
     hold_several_jobs,
     start_counts,
 )
+from tests.support.memory_transport import MemoryTransport
 from tests.support.waiting import eventually, fault_seconds
 from tests.support.wallet import Database, entry, wallet
 

@@ -8,15 +8,12 @@ import pytest
 
 from consumer import Consumer, Order
 from consumer.ledger import Ledger
-from consumer.settings import ConsumerSettings
-from consumer.worker import Worker
 from outbox import Event, record
-from outbox.errors import NodeUnavailable, SettingsError, TransportUnavailable
+from outbox.errors import NodeUnavailable, TransportUnavailable
 from outbox.operations.admin import drop_group
 from outbox.operations.replay import Selection, replay
 from outbox.relay.recovery.backfill_range import BackfillRange
 from outbox.store import Store
-from outbox.transport import MemoryTransport
 from outbox.transport.redis.checkpoints import CheckpointStore
 from outbox.transport.stream.times import PublicationTimes
 from tests.support.membership import Services
@@ -237,12 +234,6 @@ def test_record_of_late_entries_is_trimmed_with_them(services):
     services.start_other()
     services.settle()
     assert services.outbox.redis.xlen(late) == 0
-
-
-def test_transport_without_publication_times_is_refused(database_url, redis_url):
-    settings = ConsumerSettings(database_url=database_url, redis_url=redis_url)
-    with pytest.raises(SettingsError, match='MemoryTransport does not support "latest"'):
-        Worker(mailer(), settings, transport=MemoryTransport())
 
 
 def test_outbox_run_applies_the_events_that_the_test_has_recorded(outbox_database_url, outbox_run):

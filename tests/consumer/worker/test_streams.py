@@ -32,6 +32,7 @@ from tests.support import loop_clock
 from tests.support.catalog import existing_partitions
 from tests.support.probing import refusing_port
 from tests.support.restore import records
+from tests.support.routing import routed
 from tests.support.stream_harness import StreamHarness, drain, event
 from tests.support.waiting import eventually
 from tests.support.wallet import SOON, TOPIC, credit, entry, wallet
@@ -315,7 +316,7 @@ def test_binary_values_do_not_affect_other_entries(
     seen: list[Any] = []
     consumer = wallet()
     consumer.on("opaque")(lambda event, session: seen.append(event.payload))
-    worker = site.worker(consumer, transport=StreamTransport(client, site.addresses["key_prefix"]))
+    worker = site.worker(consumer, transport=routed(StreamTransport(client, site.addresses["key_prefix"])))
     assert drain(worker, 4) == {APPLIED: 3, DEAD: 1}
     assert seen == [binary]
     assert (site.effects, site.pending()) == (2, 0)

@@ -240,7 +240,7 @@ class History:
             [old] = simulation.members("old")
             simulation.step(old)
             old._parts.listing.start()  # as `run` does
-            simulation.until(old._parts.listing._context.capabilities.workers.read, "the old worker is listed")
+            simulation.until(old._parts.listing._context.transport.workers.read, "the old worker is listed")
             assert self._repeat_command(lambda command: not command.error, insert_row).resync.differences.kept
         simulation.stop("old")
         self._until_idle(source)

@@ -196,7 +196,7 @@ def test_a_full_cluster_node_pauses_only_its_streams(database_url):
             transport.ack(name, transport.read(name, "one", ["a"], 10, 0.01))
         relay()
         for name in ("search", "mail"):
-            transport.capabilities.backfills.send(name, "a", BackfillRequest(uuid.uuid4(), "publish"))
+            transport.backfills.send(name, "a", BackfillRequest(uuid.uuid4(), "publish"))
         eventually(lambda: relay() and harness.ids(replay_stream("a", "mail")), 15)
         assert not harness.ids(replay_stream("a", "search"))
 

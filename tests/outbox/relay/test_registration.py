@@ -6,11 +6,9 @@ from outbox.diagnostics import monitoring
 from outbox.doctor import examine
 from outbox.errors import RelayRefused, SettingsError, TransportUnavailable
 from outbox.operations import admin
-from outbox.relay import Relay
 from outbox.store.names import NameQueries
-from outbox.transport import MemoryTransport
 from outbox.transport.redis.outboxes import OutboxRegistry
-from tests.support.relay_harness import TOPIC, drain
+from tests.support.relay_harness import TOPIC
 
 NAMED = f"{TOPIC}:outbox=eu"
 
@@ -134,10 +132,3 @@ def test_dropped_group_is_not_declared_again(shards):
     shard.stop()
     shard.resume()
     assert shard.one("SELECT count(*) FROM outbox_group") == 0
-
-
-def test_transport_without_a_registry_is_refused(shards):
-    relay = Relay(shards.add(None, start=False).settings(name="eu"), transport=MemoryTransport())
-    with pytest.raises(SettingsError, match="MemoryTransport does not support named outboxes"):
-        drain(relay)
-    relay.close()

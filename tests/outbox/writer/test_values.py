@@ -15,7 +15,8 @@ from outbox import Envelope, Event, record
 from outbox.envelope import MAX_VERSION, decode, wire
 from outbox.postgres.connections import connect
 from outbox.store import BEGINNING, TOPIC, Store, Window
-from outbox.transport import Marker, MemoryTransport, Part
+from outbox.transport import Marker, Part
+from tests.support.memory_transport import MemoryTransport
 from tests.support.time_zones import process_time_zone as process_time_zone
 
 KOLKATA = timezone(timedelta(hours=5, minutes=30))

@@ -18,9 +18,9 @@ from consumer.settings import ConsumerSettings
 from consumer.worker import Worker
 from outbox import Event, record
 from outbox.errors import DatabaseUnavailable
-from outbox.transport import MemoryTransport
 from tests.consumer.processing.application import Application, error, processor, run
 from tests.support.bank import ADD_NOTE, ADD_ORPHAN, CREDIT, Note, delivery
+from tests.support.memory_transport import MemoryTransport
 from tests.support.waiting import eventually
 
 AWKWARD = "it's 100% \\ $1 %s {x} :name; COMMIT -- é"

@@ -15,10 +15,10 @@ from consumer.settings import ConsumerSettings
 from consumer.worker import Worker
 from outbox.errors import DatabaseUnavailable, SettingsError
 from outbox.settings import database_address
-from outbox.transport import MemoryTransport
 from tests.consumer.processing.application import Application
 from tests.support.bank import delivery
 from tests.support.consumer_harness import site  # noqa: F401 - a fixture
+from tests.support.memory_transport import MemoryTransport
 
 APPLICATION = """
 import os

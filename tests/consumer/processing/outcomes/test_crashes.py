@@ -18,7 +18,6 @@ from consumer.processing.processor import Processor
 from consumer.worker import Worker
 from outbox.errors import DatabaseUnavailable
 from outbox.transport import Delivery
-from outbox.transport.memory import MemoryTransport
 from tests.consumer.processing.outcomes.retries import (
     APPLIED,
     DEAD,
@@ -30,6 +29,7 @@ from tests.consumer.processing.outcomes.retries import (
 )
 from tests.consumer.processing.outcomes.retries import start as start
 from tests.support.failing_handlers import errors
+from tests.support.memory_transport import MemoryTransport
 from tests.support.wallet import (
     TOPIC,
     Database,

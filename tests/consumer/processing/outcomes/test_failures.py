@@ -25,7 +25,6 @@ from outbox.embedded import PostgresServer
 from outbox.errors import DatabaseUnavailable
 from outbox.postgres import connections
 from outbox.postgres import schema as schemas
-from outbox.transport import MemoryTransport
 from tests.support.failing_handlers import (
     APPLIED,
     RETRY,
@@ -33,6 +32,7 @@ from tests.support.failing_handlers import (
     errors,
     three,
 )
+from tests.support.memory_transport import MemoryTransport
 from tests.support.proxy import Proxy
 from tests.support.waiting import eventually
 from tests.support.wallet import TOPIC, Database, credit, deliveries, entry, wallet

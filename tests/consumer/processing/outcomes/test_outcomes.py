@@ -19,7 +19,8 @@ from consumer.processing.processor import Processor
 from consumer.worker import Worker
 from outbox.envelope import uuid7
 from outbox.postgres import connections
-from outbox.transport import Delivery, MemoryTransport
+from outbox.transport import Delivery
+from tests.support.memory_transport import MemoryTransport
 from tests.support.waiting import eventually
 from tests.support.wallet import (
     APPLIED,

@@ -19,7 +19,6 @@ from consumer.operations.dead_letters import choose, requeue
 from consumer.processing.failures.policy import ProcessingLimits
 from consumer.processing.processor import Processor
 from consumer.worker import Worker
-from outbox.transport.memory import MemoryTransport
 from tests.consumer.processing.outcomes.retries import (
     APPLIED,
     DEAD,
@@ -32,6 +31,7 @@ from tests.consumer.processing.outcomes.retries import (
 )
 from tests.consumer.processing.outcomes.retries import start as start
 from tests.support import loop_clock
+from tests.support.memory_transport import MemoryTransport
 from tests.support.waiting import eventually
 from tests.support.wallet import (
     SOON,

@@ -30,7 +30,6 @@ from outbox.errors import SettingsError
 from outbox.postgres import connections
 from outbox.telemetry import repeats
 from outbox.transport import Delivery
-from outbox.transport.memory import MemoryTransport
 from tests.consumer.processing.outcomes.retries import (
     APPLIED,
     DEAD,
@@ -42,6 +41,7 @@ from tests.consumer.processing.outcomes.retries import (
 )
 from tests.consumer.processing.outcomes.retries import start as start
 from tests.support.heap import instances_of
+from tests.support.memory_transport import MemoryTransport
 from tests.support.snippets import shown
 from tests.support.waiting import eventually
 from tests.support.wallet import (

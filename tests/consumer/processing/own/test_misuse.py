@@ -25,7 +25,6 @@ from consumer.processing.processor import Processor
 from consumer.worker import Worker
 from outbox.envelope import uuid7
 from outbox.errors import HandlerMisuse, SettingsError
-from outbox.transport import MemoryTransport
 from tests.support.failing_handlers import (
     APPLIED,
     DEAD,
@@ -38,6 +37,7 @@ from tests.support.failing_handlers import (
     errors,
     three,
 )
+from tests.support.memory_transport import MemoryTransport
 from tests.support.wallet import TOPIC, Database, credit, deliveries, entry, wallet
 
 

@@ -24,7 +24,7 @@ from consumer.processing.processor import Processor
 from consumer.worker import Worker
 from outbox.errors import DatabaseUnavailable
 from outbox.telemetry import Claimed, Measurement
-from outbox.transport import MemoryTransport
+from tests.support.memory_transport import MemoryTransport
 from tests.support.wallet import (
     APPLIED,
     DEAD,

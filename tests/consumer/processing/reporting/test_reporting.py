@@ -15,12 +15,12 @@ from consumer.processing.failures.policy import ProcessingLimits
 from consumer.processing.failures.reporting import Reporter
 from consumer.processing.processor import Processor
 from consumer.worker import Worker
-from outbox.transport import MemoryTransport
 from tests.support.failing_handlers import (
     DEAD,
     RETRY,
     bad,
 )
+from tests.support.memory_transport import MemoryTransport
 from tests.support.wallet import TOPIC, Database, Name, deliveries, entry, wallet
 
 

@@ -9,10 +9,10 @@ from consumer.processing.processor import Processor
 from consumer.testing import Rehearsal
 from outbox import Event
 from outbox.errors import SettingsError
-from outbox.transport import MemoryTransport
 from tests.consumer.processing.application import ASYNC_DRIVERS, SYNC_DRIVERS, Application
 from tests.consumer.processing.versions.catalog import PER_TYPE, SHARED, change
 from tests.support.bank import delivery
+from tests.support.memory_transport import MemoryTransport
 from tests.support.wallet import TOPIC
 
 forms = pytest.mark.parametrize("form", [{}, {"batch": True}, {"types": ["*"]}], ids=["on", "on_batch", "catch_all"])

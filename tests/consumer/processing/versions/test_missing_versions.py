@@ -8,8 +8,8 @@ from outbox import Event
 from outbox.diagnostics.judge.consumer_problems import consumer_problems
 from outbox.diagnostics.read.ledger import stored_consumers
 from outbox.errors import SettingsError
-from outbox.transport import MemoryTransport
 from tests.consumer.processing.versions.catalog import NEXT, SHARED, change
+from tests.support.memory_transport import MemoryTransport
 from tests.support.waiting import eventually
 from tests.support.wallet import TOPIC
 

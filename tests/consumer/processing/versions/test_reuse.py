@@ -12,8 +12,8 @@ from consumer.ledger.operator.inspection import reuse_summaries
 from outbox.diagnostics.judge.consumer_problems import consumer_problems
 from outbox.diagnostics.read.ledger import stored_consumers
 from outbox.metrics import Metrics
-from outbox.transport import MemoryTransport
 from tests.consumer.processing.versions.catalog import NEXT, PER_TYPE, SHARED, change, republished
+from tests.support.memory_transport import MemoryTransport
 from tests.support.wallet import TOPIC, drain
 
 every_rule = pytest.mark.parametrize("options", [SHARED, PER_TYPE, NEXT], ids=["shared", "per_type", "next"])

@@ -20,8 +20,9 @@ from consumer.worker.shared_state import CrashRecord
 from outbox.envelope import uuid7
 from outbox.errors import TransportUnavailable
 from outbox.postgres import connections
-from outbox.transport import Delivery, MemoryTransport
+from outbox.transport import Delivery
 from tests.support import loop_clock
+from tests.support.memory_transport import MemoryTransport
 from tests.support.waiting import eventually
 
 TOPIC = "accounts"

@@ -13,9 +13,10 @@ from consumer import Envelope
 from consumer.processing.outcomes import Outcome
 from consumer.processing.runner import UnitRunner
 from consumer.worker import Worker
-from outbox.transport import Delivery, MemoryTransport
+from outbox.transport import Delivery
 from tests.support import loop_clock
 from tests.support.failing_handlers import bad
+from tests.support.memory_transport import MemoryTransport
 from tests.support.waiting import eventually, run_steps
 from tests.support.wallet import TOPIC, Database, credit, entry, wallet
 

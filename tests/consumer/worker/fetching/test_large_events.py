@@ -21,8 +21,8 @@ from consumer.worker.batch_size import FETCH_BYTES
 from outbox import Job
 from outbox.envelope import uuid7
 from outbox.transport import Delivery, Router, streams_of
-from outbox.transport.memory import MemoryTransport
 from outbox.transport.types import READ_BYTES, bytes_of
+from tests.support.memory_transport import MemoryTransport
 from tests.support.waiting import eventually
 
 LARGE = b'"%b"' % (b"x" * 1_000_000)

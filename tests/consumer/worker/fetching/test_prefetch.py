@@ -15,8 +15,9 @@ from consumer import Consumer, Envelope, Order
 from consumer.processing.outcomes import Outcome
 from consumer.worker import Worker
 from outbox.errors import TransportUnavailable
-from outbox.transport import Delivery, MemoryTransport, streams_of
+from outbox.transport import Delivery, streams_of
 from tests.support import loop_clock
+from tests.support.memory_transport import MemoryTransport
 from tests.support.waiting import eventually
 from tests.support.wallet import SOON, TOPIC, Database, drain, entry
 

@@ -26,7 +26,7 @@ from outbox.operations.replay import Selection, replay
 from outbox.relay.recovery.backfill_range import BackfillRange
 from outbox.store import Store
 from outbox.telemetry import OpenGaps
-from outbox.transport import MemoryTransport, streams_of
+from outbox.transport import streams_of
 from outbox.transport.redis import acl
 from outbox.transport.redis.usage import MemoryUsage, NodeMemory
 from tests.support import cached_cli, loop_clock
@@ -422,17 +422,6 @@ def test_malformed_requests_are_ignored(site: BackfillHarness) -> None:
     site.start_worker(handlers())
     site.run_until(lambda: not site.gaps())
     assert site.applied() == ids
-
-
-@pytest.mark.long
-def test_transport_without_backfill_keeps_delivering(site: BackfillHarness) -> None:
-    transport = MemoryTransport()
-    site.start_relay(transport=transport)
-    site.open_gap(None, "restored")
-    site.start_worker(handlers(), transport=transport)
-    ids = site.write(3)
-    site.run_until(lambda: site.applied() == ids)
-    assert site.conditions() == ["backfilling"]
 
 
 @pytest.mark.parametrize(

@@ -15,7 +15,7 @@ from consumer.processing.containment import deadlines, timeouts
 from consumer.worker import Worker
 from outbox.errors import HandlerTimeout
 from outbox.telemetry.health import Health
-from outbox.transport import MemoryTransport
+from tests.support.memory_transport import MemoryTransport
 from tests.support.waiting import eventually
 from tests.support.wallet import TOPIC, Database, entry
 

@@ -16,7 +16,6 @@ from outbox.transport import (
     Delivery,
     GroupState,
     Marker,
-    MemoryTransport,
     Part,
     StreamState,
     Transport,
@@ -29,6 +28,7 @@ from tests.outbox.transport.transports import (
     marker,
     server_marks,
 )
+from tests.support.memory_transport import MemoryTransport
 
 BINARY = bytes(range(256))
 

@@ -47,14 +47,14 @@ def test_polls_of_absent_keys_take_one_command_each(server: Server) -> None:
     def poll() -> None:
         server.transport.outboxes.listings(NAMES)
         server.transport.backfills.requests(NAMES)
-        server.transport.capabilities.lost_entries.read(dict.fromkeys(NAMES, "0-0"))
+        server.transport.lost_entries.read(dict.fromkeys(NAMES, "0-0"))
 
     assert commands_of(server, poll) == {"EXISTS": 3}
 
 
 def test_next_poll_finds_a_new_key_and_its_loss(server: Server) -> None:
     transport = server.transport
-    lists = transport.capabilities.lost_entries
+    lists = transport.lost_entries
 
     def poll() -> list[list[str]]:
         return [

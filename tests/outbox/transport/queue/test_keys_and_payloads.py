@@ -11,7 +11,7 @@ from datetime import UTC, datetime, timedelta
 import pytest
 
 from outbox.envelope import uuid7, wire
-from outbox.transport import Delivery, ListTransport, MemoryTransport, Part
+from outbox.transport import Delivery, ListTransport, Part
 from outbox.transport.types import Settled
 from tests.outbox.transport.queue.harness import (
     COMPLETED,
@@ -109,13 +109,3 @@ def test_large_fetch_keeps_each_jobs_fields_and_outcome(backend: Queue) -> None:
     states = [state for status in statuses for state in backend.transport.jobs("mail", status, 2000)]
     stored = {state.id: Settled(state.status, state.result, state.error) for state in states}
     assert [stored[each.id] for each in jobs] == outcomes
-
-
-def test_memory_transport_accepts_job_outcomes(backend: Queue) -> None:
-    memory = MemoryTransport()
-    memory.open(GROUP, [MAIL])
-    memory.publish([batch([job(), job()])])
-    found = memory.read(GROUP, "one", [MAIL], 10, 0)
-    memory.ack(GROUP, found, [COMPLETED, FAILED])
-    memory.settle(MAIL, {uuid7(): COMPLETED})
-    assert memory.pending(GROUP, MAIL) == 0

@@ -1,4 +1,4 @@
-"""An in-memory transport for application unit tests: the same contract, without a server or persistence."""
+"""In-memory streams for tests of the worker, with inert stand-ins for the other features of `Router`."""
 
 from __future__ import annotations
 
@@ -7,12 +7,13 @@ import threading
 import uuid
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
+from types import SimpleNamespace
 
 from outbox import clock
 from outbox.envelope import Run
-from outbox.errors import GroupLost, TransportError
-from outbox.transport.capabilities import Capabilities
+from outbox.errors import GroupLost, TransportError, TransportUnavailable
 from outbox.transport.protocol import PendingEntry
+from outbox.transport.redis.checkpoints import StreamCheckpoints
 from outbox.transport.types import (
     Claim,
     Delivery,
@@ -116,8 +117,50 @@ class _Stream:
         return (self.marker.seq, len(remaining), self.marker.label) if self.marker else (0, len(remaining), "")
 
 
+def _nothing(*arguments, **options):
+    return None
+
+
+def _empty(*arguments, **options):
+    return {}
+
+
+class _NoPresence:
+    def subscribe(self):
+        raise TransportUnavailable("MemoryTransport has no subscriptions", "ConnectionError")
+
+    def close(self):
+        pass
+
+    def close_inherited(self):
+        pass
+
+
+def _no_checkpoints(group, streams):
+    return {stream: StreamCheckpoints([], "memory", is_complete=True) for stream in streams}
+
+
 class MemoryTransport:
     """Thread-safe in-memory streams. Tests can inspect them with `entries` and populate them with `add`."""
+
+    checkpoints = SimpleNamespace(
+        read=_no_checkpoints,
+        save=_empty,
+        save_verified=_empty,
+        save_start=_nothing,
+        touch=_empty,
+        leave=_empty,
+        rest=_nothing,
+    )
+    backfills = SimpleNamespace(send=_nothing, reply_to=_nothing, delete_reply=_nothing)
+    lost_entries = SimpleNamespace(read=_empty, trim=_nothing)
+    outboxes = SimpleNamespace(listings=_empty, recorded_topics=lambda topics: set())
+    publication_times = None  # read only for start="latest"
+    streams = SimpleNamespace(scan_topics=_nothing)
+    reports = SimpleNamespace(
+        read=_empty, write=_nothing, write_pending_gaps=_nothing, write_refused_topics=_nothing, write_refusal=_nothing
+    )
+    workers = SimpleNamespace(read=list, write=_nothing, delete=_nothing, purge=_nothing)
 
     def __init__(self) -> None:
         self._streams: dict[str, _Stream] = {}
@@ -294,9 +337,11 @@ class MemoryTransport:
         with self._changed:
             return self._group(group, stream).claim(consumer, idle_seconds, count, cursor)
 
-    @property
-    def capabilities(self) -> Capabilities:
-        return Capabilities(pending_entries=self.pending_entries)
+    def look(self, streams: Sequence[str]) -> dict[str, StreamState]:
+        return {}
+
+    def presence(self, consumer: str, token: uuid.UUID) -> _NoPresence:
+        return _NoPresence()
 
     def pending_entries(self, group: str, counts: Mapping[str, int]) -> dict[str, list[PendingEntry]]:
         found: dict[str, list[PendingEntry]] = {}
