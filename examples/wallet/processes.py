@@ -26,7 +26,7 @@ from outbox.errors import TransportError
 from outbox.relay import Relay
 from outbox.settings import RelaySettings
 from outbox.telemetry import Outcomes
-from outbox.transport import Marker, Part, StreamTransport
+from outbox.transport import Marker, Part, Router
 
 
 def producer() -> None:
@@ -65,7 +65,7 @@ def ledger(name: str) -> None:
     worker.run()
 
 
-class CrashingTransport(StreamTransport):
+class CrashingTransport(Router):
     """Kills the process after a batch reaches Valkey, before the relay receives the result."""
 
     def publish(self, parts: Sequence[Part]) -> list[Marker | TransportError | None]:

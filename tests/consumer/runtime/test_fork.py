@@ -48,7 +48,7 @@ from outbox import record
 from outbox.postgres import connections
 from outbox.relay import Relay
 from outbox.settings import RelaySettings
-from outbox.transport import StreamTransport
+from outbox.transport import Router
 
 settings = ConsumerSettings(block_seconds=0.1)
 url, redis_url = (a.get_secret_value() for a in (settings.database_url, settings.redis_url))
@@ -65,7 +65,7 @@ def work(event, connection):
 
 engine = connections.engine(url, "script")
 write(engine)
-transport = StreamTransport.from_url(redis_url, timeout_seconds=10, block_seconds=0.1)
+transport = Router.from_url(redis_url, timeout_seconds=10, block_seconds=0.1)
 streams = ["jobs", "jobs:@ledger", "others"]
 transport.open("ledger", streams)
 assert transport.read("ledger", "parent", streams, 1, 0.01) == []  # starts reader threads on a cluster
@@ -84,7 +84,7 @@ for _ in range(4):
                 connection.rollback()
                 worker.run_once()
             pid = connection.exec_driver_sql("SELECT pg_backend_pid()").scalar()
-        ids = [node.run([("", (b"CLIENT", b"ID"))])[0] for node in transport._servers.nodes().values()]
+        ids = [node.run([("", (b"CLIENT", b"ID"))])[0] for node in transport.streams.servers.nodes().values()]
         os.write(1, json.dumps([os.getpid(), pid, ids]).encode() + b"\\n")
         code = 0
     finally:
