@@ -12,10 +12,10 @@ then reads the ledger. A job that is unclaimed once the cancellation has begun t
 from __future__ import annotations
 
 import uuid
-from collections.abc import Iterable, Sequence
+from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import dataclass
-from typing import Literal, Protocol
+from typing import Literal
 
 import psycopg
 
@@ -27,7 +27,7 @@ from consumer.processing.outcomes import JOB_STATUS
 from outbox.envelope import QUEUE_PREFIX
 from outbox.errors import TransportError
 from outbox.loggers import Logger
-from outbox.transport import ListTransport, Settled, Transport
+from outbox.transport import ListTransport, Settled
 
 _log = Logger("consumer.jobs")
 
@@ -35,13 +35,6 @@ _log = Logger("consumer.jobs")
 _LOCK_TIMEOUT_SECONDS = 2.0
 #: The same for several jobs. The worker may be waiting for another of them, so this is far below deadlock_timeout.
 _BATCH_LOCK_TIMEOUT_SECONDS = 0.1
-
-
-class Queues(Transport, Protocol):
-    """A transport that has queues."""
-
-    def cancel(self, queue: str, job_id: uuid.UUID) -> str | None:
-        """Remove a job from its queue and return its previous status."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -60,7 +53,7 @@ class Cancelled:
 
 
 def cancel(
-    connection: Connection, operations: Operations, transport: Queues, queue: str, job_id: uuid.UUID
+    connection: Connection, operations: Operations, transport: ListTransport, queue: str, job_id: uuid.UUID
 ) -> Cancelled:
     """Cancel a job that has not started, even if it is already claimed.
 
@@ -79,13 +72,13 @@ def cancel(
 
 
 def cancel_batch(
-    connection: Connection, operations: Operations, transport: Queues, queue: str, ids: Sequence[uuid.UUID]
+    connection: Connection, operations: Operations, transport: ListTransport, queue: str, ids: Sequence[uuid.UUID]
 ) -> dict[uuid.UUID, Cancelled]:
     """Like `cancel`, for up to 500 jobs. Among several, claimed jobs count as running, so as not to wait for each."""
     has_consumer = operations.consumer != placeholder_consumer(QUEUE_PREFIX + queue)
     transactional = has_consumer
     claimed: set[uuid.UUID] = set()
-    if has_consumer and isinstance(transport, ListTransport):
+    if has_consumer:
         with suppress(TransportError):  # the results then have no previous status
             transactional = transport.reports.is_transactional(operations.consumer)
             if transactional and len(ids) > 1:
@@ -109,7 +102,7 @@ class Cancellation:
 
     connection: Connection
     operations: Operations
-    transport: Queues
+    transport: ListTransport
     queues: Sequence[str]
     transactional: bool
 
@@ -147,7 +140,7 @@ class Cancellation:
 
     def _exclude_starts(self, ids: Sequence[uuid.UUID]) -> set[uuid.UUID]:
         """Keep jobs without a transaction from starting until the commit. Return those that may have started."""
-        if self.transactional or not isinstance(self.transport, ListTransport):
+        if self.transactional:
             return set()
         self.operations.actions.begin_cancellation(self.connection)
         started = _claimed(self.transport, self.queues, ids)
@@ -163,9 +156,9 @@ class Cancellation:
         previous = outcomes | dict.fromkeys(queued)
         try:
             for queue in self.queues:
-                for stream in self._streams(queue) if retries else ():
+                for stream in self.transport.bulk.streams(queue) if retries else ():
                     self.transport.settle(stream, retries)
-                previous.update(self._dequeue(queue, queued))
+                previous.update(self.transport.bulk.cancel(queue, queued))
         except TransportError as error:
             _log.warning(
                 "job %s is cancelled and will not start, but could not be removed from Redis (cancel it again to "
@@ -175,17 +168,6 @@ class Cancellation:
             )
             return outcomes
         return previous
-
-    def _dequeue(self, queue: str, ids: Sequence[uuid.UUID]) -> dict[uuid.UUID, str]:
-        """Remove jobs from a queue, and return the previous status of those that it knows."""
-        if isinstance(self.transport, ListTransport):
-            return self.transport.bulk.cancel(queue, ids)
-        return {job_id: status for job_id in ids if (status := self.transport.cancel(queue, job_id))}
-
-    def _streams(self, queue: str) -> Iterable[str]:
-        if isinstance(self.transport, ListTransport):
-            return self.transport.bulk.streams(queue)
-        return [QUEUE_PREFIX + queue]
 
 
 def _claimed(transport: ListTransport, queues: Sequence[str], ids: Sequence[uuid.UUID]) -> set[uuid.UUID]:

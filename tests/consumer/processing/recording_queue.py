@@ -6,6 +6,7 @@ import json
 import uuid
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import ExitStack
+from types import SimpleNamespace
 from typing import Any
 
 import psycopg
@@ -33,6 +34,8 @@ class RecordingQueue(MemoryTransport):
         self.status: dict[uuid.UUID, str] = {}
         self.fails = False
         self.acks_fail = 0
+        self.bulk = SimpleNamespace(cancel=self._cancel, streams=lambda queue: [QUEUE])
+        self.reports = SimpleNamespace(**vars(self.reports), is_transactional=lambda consumer: True)
 
     def ack(self, group: str, deliveries: Sequence[Delivery], settled: Sequence[Settled] | None = None) -> None:
         assert settled is not None
@@ -50,13 +53,13 @@ class RecordingQueue(MemoryTransport):
         for job, each in ended.items():
             self.settled.setdefault(job, []).append(each)
 
-    def cancel(self, queue: str, job_id: uuid.UUID) -> str | None:
+    def _cancel(self, queue: str, ids: Sequence[uuid.UUID]) -> dict[uuid.UUID, str]:
         assert queue == "mail"
         if self.fails:
             raise TransportUnavailable("Redis: away", "ConnectionError")
-        was = self.status.get(job_id)
-        self.status[job_id] = "cancelled"
-        return was
+        previous = {job_id: self.status[job_id] for job_id in ids if job_id in self.status}
+        self.status |= dict.fromkeys(ids, "cancelled")
+        return previous
 
     def put(self, kind: str = "send", payload: Any = None, stream: str = QUEUE, **fields: Any) -> uuid.UUID:
         job = fields.pop("id", None) or uuid7()
