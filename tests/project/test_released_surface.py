@@ -59,7 +59,6 @@ TYPES = {
     "outbox.testing:CapturedEvents",
     "outbox.transport:ListTransport",
     "outbox.transport:Router",
-    "outbox.transport:Transport",
 }
 
 
