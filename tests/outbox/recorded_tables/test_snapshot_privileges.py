@@ -2,8 +2,6 @@
 
 # ruff: noqa: S608 - the statements are composed of constants and generated role names
 
-from types import SimpleNamespace
-
 import psycopg
 import pytest
 
@@ -11,6 +9,7 @@ from outbox.doctor.table_checks import check_recorded_tables
 from outbox.postgres import schema
 from outbox.store import Store
 from tests.outbox.postgres.test_access import site  # noqa: F401 - a fixture
+from tests.support.memory_transport import MemoryTransport
 
 PATIENTS = """
     CREATE TABLE patients (id int PRIMARY KEY, diagnosis text);
@@ -32,7 +31,7 @@ def rows_from_reader(db, role):
 
 
 def doctor_warnings(db):
-    found = check_recorded_tables(db, Store(), SimpleNamespace(reports=None))
+    found = check_recorded_tables(db, Store(), MemoryTransport())
     return [each.what for each in found if each.code == "snapshot-rights"]
 
 

@@ -170,7 +170,7 @@ def test_form_adds_one_run_and_needs_write_access(started):
     scene, worker = started(periodic())
     url, path = scene.production.url, "/consumers/ledger/"
     operator, reader = log_in(client(url)), log_in(client(url, dashboard_read_only=True))
-    form = csrf_field(operator.get(path)) | {"type": "interest", "previous": ""}
+    form = csrf_field(operator.get(path)) | {"type": "interest", "previous": "", "shown": 1}
     assert ("Run now" in operator.get(path).text, "Run now" in reader.get(path).text) == (True, False)
     assert reader.post(path + "run", data=form | csrf_field(reader.get(path))).status_code == 403
 

@@ -3,7 +3,6 @@
 import math
 import uuid
 from concurrent.futures import ThreadPoolExecutor
-from types import SimpleNamespace
 from unittest import mock
 
 import pytest
@@ -18,6 +17,7 @@ from outbox.transport.redis.outboxes import OutboxRegistry
 from outbox.transport.redis.snapshots import SnapshotRequest
 from tests.support import loop_clock
 from tests.support.copies import Services
+from tests.support.memory_transport import MemoryTransport
 from tests.support.waiting import eventually
 
 pytestmark = pytest.mark.long
@@ -216,7 +216,7 @@ def test_relay_publishes_without_the_table_of_snapshots(services, caplog):
 
 def test_doctor_names_the_missing_privileges(services):
     def findings():
-        found = check_recorded_tables(services.catalog, Store(), SimpleNamespace(reports=None))
+        found = check_recorded_tables(services.catalog, Store(), MemoryTransport())
         return [each.what for each in found if each.code == "snapshot-rights"]
 
     assert not findings()
