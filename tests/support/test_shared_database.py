@@ -35,14 +35,18 @@ def use(postgres_url):
     ],
 )
 def test_rows_and_sequences_are_restored(use, statement):
-    with use() as url:
-        left_open = psycopg.connect(url, autocommit=True)
-        left_open.execute(statement)
-    with closing(left_open), use() as again, psycopg.connect(again) as connection:
-        assert again == url
-        assert connection.execute("SELECT * FROM seeded").fetchall() == [(1, 0), (2, 0)]
-        assert connection.execute("SELECT * FROM dependent").fetchall() == [(2,)]
-        assert connection.execute("INSERT INTO unused DEFAULT VALUES RETURNING id, ctid").fetchall() == [(1, "(0,1)")]
+    def is_used_again():
+        with use() as url:
+            left_open = psycopg.connect(url, autocommit=True)
+            left_open.execute(statement)
+        with closing(left_open), use() as again, psycopg.connect(again) as connection:
+            assert connection.execute("SELECT * FROM seeded").fetchall() == [(1, 0), (2, 0)]
+            assert connection.execute("SELECT * FROM dependent").fetchall() == [(2,)]
+            inserted = connection.execute("INSERT INTO unused DEFAULT VALUES RETURNING id, ctid")
+            assert inserted.fetchall() == [(1, "(0,1)")]
+        return again == url
+
+    assert is_used_again() or is_used_again()  # a visit of autovacuum changes pg_class, and so replaces the database
 
 
 @pytest.mark.parametrize(

@@ -3,6 +3,7 @@
 import asyncio
 from contextlib import contextmanager, suppress
 
+import psycopg
 import pytest
 from django.db import connection as django_connection
 from django.db import transaction
@@ -271,11 +272,21 @@ def test_lock_is_released_after_a_timeout(sync_app, bank, clock):
 def test_lock_is_released_after_a_cancelled_task(async_app, bank):
     """SQLAlchemy invalidates the connection, which ends its locks in a direct call."""
 
+    async def expire_during_the_sleep(timeout):
+        """PostgreSQL ignores a cancellation that overtakes its statement."""
+        sleeping = "SELECT FROM pg_stat_activity WHERE wait_event = 'PgSleep' AND datname = current_database()"
+        with psycopg.connect(bank.url, autocommit=True) as observer:
+            while observer.execute(sleeping).rowcount == 0:
+                await asyncio.sleep(0.01)
+        timeout.reschedule(0)
+
     async def work(event):
         async with async_app.async_engine.connect() as connection:
             await connection.execute(LOCK)
-            async with asyncio.timeout(0):
+            async with asyncio.timeout(None) as timeout:
+                watcher = asyncio.create_task(expire_during_the_sleep(timeout))
                 await connection.execute(text("SELECT pg_sleep(600)"))
+                await watcher
 
     assert run(bank, async_app.consumer(), work) == ["retry"]
     assert locks(bank) == []
