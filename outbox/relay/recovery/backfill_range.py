@@ -8,6 +8,7 @@ from collections.abc import Iterator
 from typing import Any, Literal
 
 from outbox import clock
+from outbox.loggers import Logger
 from outbox.relay.context import RelayContext
 from outbox.relay.epochs import EpochTracker
 from outbox.relay.sealer import read_share
@@ -16,6 +17,8 @@ from outbox.store import Batch, Row
 from outbox.store.statements import DATA, EVENT_ID, TYPE
 from outbox.transport import Marker, StreamState, batch_number, is_queue
 from outbox.transport.redis.backfill import BackfillReply, BackfillRequest
+
+_log = Logger("outbox.relay")
 
 _POSITION = re.compile(r"[0-9]{1,18}/([0-9]{1,18}:[0-9A-Za-z-]+)")
 #: Batches from which `count` takes its sample.
@@ -133,7 +136,14 @@ class BackfillRange:
         # In this order, a delay between the two clocks makes the range longer, never shorter.
         now = self._context.store.events.now(self._connection).timestamp()
         elapsed_seconds = (times.now([self.stream]) - self.request.start_ms) / 1000
-        if elapsed_seconds < 0:  # the clock was set back
+        if elapsed_seconds < 0:
+            _log.warning(
+                'cannot apply start="latest" of consumer %s to a backfill of stream %s, because the clock of Redis '
+                "is %.0f s before that start. Correct the clock",
+                self.consumer,
+                self.stream,
+                -elapsed_seconds,
+            )
             return
         self._honors_start = True
         last = self._batches.last_sealed_before(self._connection, self.after, now - elapsed_seconds)

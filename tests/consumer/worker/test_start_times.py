@@ -267,6 +267,24 @@ def test_relay_that_cannot_apply_the_start_is_asked_for_no_backfill(services, mo
     assert services.settle() == []
 
 
+def test_clock_that_was_set_back_is_named_and_brings_no_old_events(services, monkeypatch, caplog):
+    skip_before_start = BackfillRange._skip_before_start
+
+    def with_an_earlier_clock(self):
+        with monkeypatch.context() as patch:
+            patch.setattr(self._context.transport.publication_times, "now", lambda streams: 0)
+            skip_before_start(self)
+
+    monkeypatch.setattr(BackfillRange, "_skip_before_start", with_an_earlier_clock)
+    services.start_other()
+    services.outbox.write(5)
+    services.settle()
+    services.start(mailer())
+    services.run_until(services.conditions)
+    assert "the clock of Redis" in caplog.text
+    assert services.settle() == []
+
+
 def test_start_survives_the_loss_of_the_database(services):
     publish_old(services)
     worker = services.start(mailer())
