@@ -27,5 +27,11 @@ def reap_zombies() -> None:
 
 
 def command_line(process: psutil.Process) -> list[str]:
-    """Return the words of a process's command. A forked command has them all in its first argument."""
-    return " ".join(process.cmdline()).split()
+    """Return the words of a process's command, or none if it has exited since it was listed.
+
+    A forked command has them all in its first argument.
+    """
+    try:
+        return " ".join(process.cmdline()).split()
+    except psutil.NoSuchProcess:
+        return []
