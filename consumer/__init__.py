@@ -2,7 +2,7 @@
 
 Applications declare `handlers`. `runtime` starts each `worker`, which reads deliveries and passes them to `processing`.
 `ledger` has the SQL for deduplication, retries and dead letters. `operations`, `cli` and `dashboard` are for operators.
-`django` and `flask` integrate those frameworks, `background` runs inside an application, and `testing` needs no server.
+`django` integrates that framework, `background` runs inside an application, and `testing` needs no server.
 
 `copies` keeps tables equal to recorded ones.
 `idempotency` deduplicates requests and webhooks. `settings` and `tables` define the configuration and the schema.

@@ -6,28 +6,22 @@
 - `backend`, `options`: enqueueing the tasks of ``django.tasks``, through `framework`.
 - `execution`, `calls`: running them.
 - `results`, `models`, `migrations`: the tasks' results.
-- `orm`: `orm_on`, which does not need the app.
 """
 
 from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-__all__ = ["orm_on"]  # `import *` must work without a task framework
+__all__: list[str] = []  # `import *` must work without a task framework
 
 if TYPE_CHECKING:
     from consumer.django.backend import TaskBackend as TaskBackend
-    from consumer.django.orm import orm_on
 else:
 
     def __getattr__(name: str) -> object:
-        """Import on first use: a project may have no task framework, and web processes need no `orm_on`."""
+        """Import on first use: a project may have no task framework."""
         if name == "TaskBackend":
             from consumer.django.backend import TaskBackend
 
             return TaskBackend
-        if name == "orm_on":
-            from consumer.django.orm import orm_on
-
-            return orm_on
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}")

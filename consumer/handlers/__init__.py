@@ -16,7 +16,6 @@
 * `signatures`: validation of handler signatures and annotations.
 * `parameter_order`: detection of parameters in the wrong order.
 * `payload_digests`: the digests by which workers compare their payload types.
-* `session_config`: the class and options of handlers' sessions.
 """
 
 from consumer.handlers.dead_callback import FailureDetails

@@ -10,8 +10,7 @@ from functools import partial, wraps
 from typing import Any
 
 from consumer.handlers.parameter_order import check_parameter_order
-from consumer.handlers.session_config import SessionConfig
-from consumer.handlers.signatures import is_asynchronous, session_annotation, takes_session
+from consumer.handlers.signatures import is_asynchronous, session_class, takes_session
 from outbox.errors import SettingsError
 
 
@@ -37,15 +36,13 @@ class DeadCallback:
 
     Attributes:
         around: The consumer's wrapper, which also prepares the callback's session.
-        order_advice: As in `Registered`.
+        session_class, order_advice: As in `Registered`.
 
     Raises:
         SettingsError: The function takes other arguments, is a generator, or is async with `raw`.
     """
 
-    def __init__(
-        self, function: Callable[..., object], session: SessionConfig, *, raw: bool, timeout_seconds: float
-    ) -> None:
+    def __init__(self, function: Callable[..., object], *, raw: bool, timeout_seconds: float) -> None:
         self.takes_session = takes_session(partial(function, None)) if callable(function) else True
         try:
             with suppress(ValueError, NameError):  # a builtin, or an annotation that only type checkers can resolve
@@ -57,10 +54,7 @@ class DeadCallback:
         self.function, self.raw, self.timeout_seconds = function, raw, timeout_seconds
         self.around: Callable[[Any, Any], Any] | None = None
         self.asynchronous = is_asynchronous(function, raw)
-        self.set_session_config(session)
-
-    def set_session_config(self, config: SessionConfig) -> None:
-        self.session = config.with_class(session_annotation(partial(self.function, None)))
+        self.session_class = session_class(partial(function, None))
 
     def bind(self, failure: FailureDetails) -> Callable[..., object]:
         """Return the callback with the arguments of a handler."""

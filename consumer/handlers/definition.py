@@ -8,7 +8,6 @@ from consumer.copies.definition import KeptCopy
 from consumer.handlers.dead_callback import DeadCallback
 from consumer.handlers.decorator_types import Lifespan
 from consumer.handlers.options import Order, Retry
-from consumer.handlers.session_config import SessionConfig
 from consumer.handlers.table import CATCH_ALL, HandlerTable, Registered, Wrapper
 from consumer.schedules import Schedule
 from outbox.envelope import is_queue
@@ -24,7 +23,6 @@ class Definition:
         start: Literal["earliest", "latest"] | None,
         retry: Retry,
         database: object,
-        session_config: SessionConfig,
     ) -> None:
         self.name = name
         self.topics = topics
@@ -32,20 +30,12 @@ class Definition:
         self.start = start
         self.retry = retry
         self.database = database
-        self.session_config = session_config
         self.wrapper: Wrapper | None = None
         self.lifespan_function: Lifespan | None = None
         self.handler_table = HandlerTable(name, topics)  # internal
         self.dead_callback: DeadCallback | None = None
         self.schedules: list[Schedule] = []
         self.copies: list[KeptCopy] = []  # internal
-
-    def set_session_config(self, config: SessionConfig) -> None:
-        """Apply `config` and the wrapper to all handlers. Internal; call it before any worker starts."""
-        self.session_config = config
-        self.handler_table.configure(config, self.wrapper)
-        if self.dead_callback:
-            self.dead_callback.set_session_config(config)
 
     @property
     def longest_timeout_seconds(self) -> float:
@@ -60,6 +50,11 @@ class Definition:
     def transactional_functions(self) -> list[Registered | DeadCallback]:
         """The handlers that run in a transaction, and the `on_dead` callback."""
         return [each for each in self._functions if isinstance(each, DeadCallback) or each.transactional]
+
+    @property
+    def application_functions(self) -> list[Registered | DeadCallback]:
+        """The `transactional_functions` that are the application's code, which those of kept copies are not."""
+        return [each for each in self.transactional_functions if isinstance(each, DeadCallback) or not each.copy]
 
     @property
     def observes_dead_letters(self) -> bool:

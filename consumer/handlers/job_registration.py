@@ -121,6 +121,4 @@ def _share_handler(consumer: Definition, task: Task[..., Any], type: str, *, has
         raise SettingsError(f"consumer {consumer.name}: periodic passes no arguments to {error}") from None
     if type != task.type:
         check_type(consumer.name, type)
-        consumer.handler_table.add(
-            type, handler, consumer.session_config, consumer.wrapper, transaction=handler.transactional
-        )
+        consumer.handler_table.add(type, handler, consumer.wrapper, transaction=handler.transactional)

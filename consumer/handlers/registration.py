@@ -64,7 +64,7 @@ def handler_decorator(
             timeout_seconds=timeout_seconds,
             payload=payload,
         )
-        consumer.handler_table.add(type, handler, consumer.session_config, consumer.wrapper, transaction=transaction)
+        consumer.handler_table.add(type, handler, consumer.wrapper, transaction=transaction)
         return function
 
     return register
@@ -79,7 +79,7 @@ def dead_callback_decorator(
         if consumer.dead_callback:
             raise SettingsError(f"consumer {consumer.name}: already has an on_dead callback")
         try:
-            callback = DeadCallback(function, consumer.session_config, raw=raw, timeout_seconds=timeout_seconds)
+            callback = DeadCallback(function, raw=raw, timeout_seconds=timeout_seconds)
         except SettingsError as error:
             raise SettingsError(f"consumer {consumer.name}: the on_dead callback {error}") from None
         consumer.dead_callback, callback.around = callback, consumer.wrapper

@@ -12,7 +12,6 @@ from consumer.handlers.definition import Definition
 from consumer.handlers.job_registration import job_decorator, periodic_decorator, task_decorator
 from consumer.handlers.options import Order, Retry
 from consumer.handlers.registration import add_copy, dead_callback_decorator, handler_decorator
-from consumer.handlers.session_config import SessionConfig
 from consumer.handlers.tasks import P, R, Task
 from consumer.handlers.validation import (
     check_called,
@@ -45,9 +44,7 @@ class Consumer(Definition):
         retry: The default retry policy for its handlers.
         database: The application's SQLAlchemy engine, sessionmaker or scoped session, sync or async; Flask-SQLAlchemy's
             ``db``; or a Django alias. Everything that a handler does through it joins the event's transaction. It is
-            read when a worker starts. By default, handlers run on a psycopg connection of the consumer.
-        session_factory: Instead of `database`: a sessionmaker, async_sessionmaker, scoped_session or Session subclass.
-            Handlers' sessions get its class, options, listeners and engine settings, on the consumer's connection.
+            read when a worker starts. By default, the consumer has an engine of its own, from ``DATABASE_URL``.
 
     Attributes:
         topics: The topic names. Queues appear with their prefix (``queue/mail``).
@@ -58,6 +55,7 @@ class Consumer(Definition):
         SettingsError: An argument is invalid, or both topics and queues are given.
     """
 
+    @explaining_options
     def __init__(
         self,
         name: str,
@@ -67,14 +65,13 @@ class Consumer(Definition):
         start: Literal["earliest", "latest"] | None = None,
         retry: Retry | None = None,
         database: object = None,
-        session_factory: Callable[..., Any] | None = None,
     ) -> None:
         check_name(name)
         sources = check_sources(name, topics, queues)
         check_start(start, has_queues=is_queue(sources[0]))
         retry = check_retry(name, retry) or Retry()
-        check_database_type(name, database, session_factory)
-        super().__init__(name, sources, start, retry, database, SessionConfig.from_factory(session_factory))
+        check_database_type(name, database)
+        super().__init__(name, sources, start, retry, database)
 
     @overload
     def on(
@@ -118,8 +115,7 @@ class Consumer(Definition):
         it. The handler may return its last statement as an `Execute`.
 
         With ``database``, the session is an ordinary one from the application, or Django's connection. Otherwise it is
-        a new Session or AsyncSession of the annotated class, whose ``commit()`` only flushes and whose ``rollback()``
-        fails the event.
+        a new Session or AsyncSession of the annotated class. Its commits become permanent with the event's.
 
         The payload is decoded as the class of the `outbox.EventType`, or else as that of the annotation, such as
         ``Envelope[Payment]``. Events that do not match are dead-lettered immediately.
@@ -377,9 +373,9 @@ class Consumer(Definition):
         """
         check_hook(self.name, "around", self.wrapper, function, ("event", "session"), allow_async=False)
         self.wrapper = function
+        self.handler_table.wrap(function)
         if self.dead_callback:
             self.dead_callback.around = function
-        self.set_session_config(self.session_config)
         return function
 
     def lifespan(self, function: L) -> L:

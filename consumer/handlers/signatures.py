@@ -189,12 +189,15 @@ def _annotated_payload(function: Callable[..., object], batch: bool, has_session
     return Any if isinstance(kind, typing.TypeVar) else kind
 
 
-def session_annotation(function: Callable[..., object]) -> Any:
-    """Return the annotation of a handler's second parameter, or None if it cannot be resolved at run time."""
+def session_class(function: Callable[..., object]) -> type | None:
+    """Return the annotation of a handler's second parameter, if it is a class that can be resolved at run time."""
     try:
-        return resolve_annotation(function, list(signature_of(function).parameters.values())[1])
+        annotation = resolve_annotation(function, list(signature_of(function).parameters.values())[1])
     except (TypeError, ValueError, IndexError, SettingsError):
         return None
+    if typing.get_origin(annotation) is typing.Annotated:
+        annotation = typing.get_args(annotation)[0]
+    return annotation if inspect.isclass(annotation) else None
 
 
 def resolve_annotation(function: Callable[..., object], parameter: inspect.Parameter) -> Any:

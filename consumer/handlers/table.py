@@ -13,8 +13,7 @@ from consumer.copies.definition import KeptCopy
 from consumer.handlers.options import Order, Retry
 from consumer.handlers.parameter_order import check_parameter_order
 from consumer.handlers.payload_digests import digest_key, payload_digests
-from consumer.handlers.session_config import SessionConfig
-from consumer.handlers.signatures import is_asynchronous, payload_of, session_annotation, takes_session
+from consumer.handlers.signatures import is_asynchronous, payload_of, session_class, takes_session
 from outbox.envelope import Envelope
 from outbox.envelope.event_type import EventType
 from outbox.envelope.payload_types import Payload
@@ -37,13 +36,14 @@ class Registered:
 
     Attributes:
         payload: The payload type from its declaration or its annotation.
+        session_class: The annotation of its session, if that is a class.
         transactional: False for a job handler that runs without a transaction.
         takes_session: False if the function takes only the event.
         around: The consumer's wrapper.
         across_types: See `Consumer.on`. None if it was not stated.
         order_advice: A sentence, if the function's parameters seem to be in the wrong order.
         is_order_stated: False if `order` is only the default.
-        copy: The kept copy whose changes it applies. The engines then call no code of the application.
+        copy: The kept copy whose changes it applies. The worker then calls no code of the application.
     """
 
     function: Callable[..., object]
@@ -54,7 +54,7 @@ class Registered:
     timeout_seconds: float | None = None
     asynchronous: bool = False
     payload: Payload | None = None
-    session: SessionConfig = field(default_factory=SessionConfig)
+    session_class: type | None = None
     transactional: bool = True
     around: Wrapper | None = None
     takes_session: bool = True
@@ -64,7 +64,7 @@ class Registered:
     copy: KeptCopy | None = None
 
     def call(self, argument: object, session: object) -> object:
-        """Call `function`. The engines use `arguments` instead, which saves this frame."""
+        """Call `function`. A worker uses `arguments` instead, which saves this frame."""
         return self.function(*self.arguments(argument, session))
 
     def arguments(self, event: object, session: object) -> tuple[object, ...]:
@@ -108,7 +108,6 @@ class HandlerTable:
         self,
         handled: str | EventType,
         handler: Registered,
-        config: SessionConfig,
         wrapper: Wrapper | None,
         *,
         transaction: bool | None,
@@ -140,15 +139,14 @@ class HandlerTable:
             payload = handler.payload or payload_of(function, handler.batch, has_session, declaration)
         except SettingsError as error:
             raise SettingsError(f"consumer {self._name}: {subject} {error}") from error.__cause__
-        session = config.with_class(session_annotation(function))
         completed = replace(
             handler,
             asynchronous=asynchronous,
             payload=payload,
-            session=session,
+            session_class=session_class(function),
             transactional=transactional,
             takes_session=has_session,
-            around=session.wrap(wrapper),
+            around=wrapper,
             order_advice=order_problem and f"{subject} {order_problem}",
         )
         self._store(topic, type, completed)
@@ -213,11 +211,10 @@ class HandlerTable:
             self.ignored[key] = order
         self._declare(ignored)
 
-    def configure(self, config: SessionConfig, wrapper: Wrapper | None) -> None:
-        """Apply a session configuration and a wrapper to every handler."""
+    def wrap(self, wrapper: Wrapper) -> None:
+        """Apply a wrapper to the handlers that are already stored."""
         for (topic, type), handler in self.entries.items():
-            session = config.with_class(session_annotation(handler.function))
-            self._store(topic, type, replace(handler, session=session, around=config.wrap(wrapper)))
+            self._store(topic, type, replace(handler, around=wrapper))
 
     def unbound_types(self) -> list[str]:
         """Return the types that are handled or ignored whatever their topic, because they were given as strings."""

@@ -190,12 +190,10 @@ def is_database(value: object) -> bool:
     return any(is_instance(value, module, name) for module, name in _DATABASE_CLASSES)
 
 
-def check_database_type(consumer: str, database: object, session_factory: object) -> None:
+def check_database_type(consumer: str, database: object) -> None:
     """Check only the type. `consumer.processing.joined` reads the value at startup."""
     if database is None:
         return
-    if session_factory is not None:
-        raise SettingsError(f"consumer {consumer}: database replaces session_factory; pass only database")
     is_alias = isinstance(database, str) and database and "://" not in database and "=" not in database
     if not (is_alias or is_database(database)):
         given = "a URL or an empty string" if isinstance(database, str) else type(database).__name__

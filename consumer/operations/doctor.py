@@ -18,7 +18,7 @@ from consumer.operations.connection_checks import check_connections
 from consumer.operations.feeds import check_feeds
 from consumer.operations.publishers import published_outboxes
 from consumer.operations.views import printed_reason
-from consumer.processing.joined.startup import open_database
+from consumer.processing.joined.startup import check_django, open_database
 from consumer.settings import ConsumerSettings
 from consumer.worker.maintenance import MARGIN_SECONDS
 from consumer.worker.pausing.limits import has_several_job_types, limit_effect, topics_at_limit
@@ -91,6 +91,8 @@ def examine(
                 examination.add(transactions(connection, limits))
                 examination.add(_prepared(connection, settings))
                 examination.add(_search_path(connection, settings, None if hosted else consumer.database))
+                if not hosted:
+                    examination.add(_django(connection, consumer))
                 examination.add(check_roles(connection, "consumer", ROLES))
                 findings = tables(connection, "consumer", settings.schema_name, CONSUMING, MAINTENANCE)
                 if has_tables := examination.add(findings):
@@ -144,6 +146,13 @@ def _prepared(connection: Connection, settings: ConsumerSettings) -> Iterator[Fi
         )
     else:
         yield ok("prepared-statements", "prepared statements are not shared between clients")
+
+
+def _django(connection: Connection, consumer: Consumer) -> Iterator[Finding]:
+    try:
+        check_django(consumer, connection)
+    except SettingsError as refusal:
+        yield error("database-missing", str(refusal), "Correct this, or the consumer will not start.")
 
 
 def _search_path(connection: Connection, settings: ConsumerSettings, target: object) -> Iterator[Finding]:

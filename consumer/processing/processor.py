@@ -31,11 +31,11 @@ from consumer.processing.failures.unreadable import find_readers
 from consumer.processing.gateway import Gateway
 from consumer.processing.joined.adapters.sqlalchemy_engine import install_listeners
 from consumer.processing.joined.database import Database
+from consumer.processing.joined.databases import Databases
 from consumer.processing.joined.join_check import JoinCheck
-from consumer.processing.joined.startup import check_database, check_handlers, open_database
+from consumer.processing.joined.startup import check_database, check_django
 from consumer.processing.joined.transactions import JoinedTransactions
 from consumer.processing.outcomes import LOCKED, Cause, Item, Outcome
-from consumer.processing.own.transactions import OwnTransactions
 from consumer.processing.recovery import Recovery
 from consumer.processing.runner import Callbacks, Steps, UnitRunner
 from consumer.processing.transactions import Transactions
@@ -102,9 +102,9 @@ class Processor:
         self._lock_wait = LockWait(lock_wait_seconds)
         self._ledger = Ledger(consumer.name, schema)
         self.gateway = Gateway(engine, self._ledger)
-        self._database: Database | None = None
+        self._databases = Databases(consumer, engine)
         self._catalog = CatalogCache()
-        self._is_checked = consumer.database is None
+        self._is_checked = False
         self.login = LoginCheck(self._log_in, engine)
         self._transactions = self._new_transactions()
         self.direct = DirectCaller(consumer, self._exit_overdue, self._request, self._admit)
@@ -243,7 +243,7 @@ class Processor:
         return other
 
     def check_database(self) -> None:
-        """Read and check the consumer's ``database``, once. Call it after the lifespan has started.
+        """Read and check the handlers' database, once. Call it after the lifespan has started.
 
         Raises:
             DatabaseUnavailable: See `LoginCheck.check`, which is repeated on each call.
@@ -252,24 +252,29 @@ class Processor:
         self.login.check()
         if self._is_checked:
             return
-        database = self._open_database()
-        if isinstance(transactions := self._transactions, JoinedTransactions):
-            with closing(transactions), self.gateway.autocommit() as raw:
-                transactions.connect()
-                check_database(self._consumer, transactions.raw, raw, self._ledger.schema)
-                application_schema = current_schema(transactions.raw)
-                JoinCheck(self._consumer, database, transactions).run()
-                if application_schema != current_schema(raw):
-                    self._on_other_schema(application_schema)
+        if self._consumer.database is not None:
+            self._databases.application()  # jobs without a transaction need it too
+        with closing(self._transactions):
+            self._check_connections()
+            for database in self._databases.in_use():
+                self._transactions.select(database)
+                JoinCheck(self._consumer, database, self._transactions).run()
         self._is_checked = True
 
-    @property
-    def is_joined(self) -> bool:
-        """Whether handlers run on the application's connections."""
-        return self._consumer.database is not None and bool(self._consumer.transactional_functions)
+    def _check_connections(self) -> None:
+        transactions = self._transactions
+        with self.gateway.autocommit() as raw:
+            check_django(self._consumer, raw)
+            if self._databases.is_own:
+                return
+            transactions.connect()
+            check_database(self._consumer, transactions.raw, raw, self._ledger.schema)
+            application_schema = current_schema(transactions.raw)
+            if application_schema != current_schema(raw):
+                self._on_other_schema(application_schema)
 
     def refresh_catalog(self) -> float | None:
-        """Read the system catalogs between events, so that no joined handler waits for that. It is a periodic task.
+        """Read the system catalogs between events, so that no handler waits for that. It is a periodic task.
 
         After a failure, the next event reads the catalogs itself, on the application's connection.
         """
@@ -301,34 +306,26 @@ class Processor:
                 raise unavailable(error) from error
 
     def close(self) -> None:
-        """Close the idle connections that were opened for the consumer's ``database``."""
-        if self._database:
-            self._database.close()
-
-    def _open_database(self) -> Database:
-        if self._database is None:
-            database = open_database(self._consumer.database)
-            check_handlers(self._consumer, database)
-            self._database = database
-        return self._database
+        """Close the idle connections that were opened for the handlers."""
+        self._databases.close()
 
     def _log_in(self) -> None:
         if self._consumer.database is not None:
-            self._open_database().log_in()
+            self._databases.application().log_in()
 
     def _request(self) -> AbstractContextManager[object]:
         if self._consumer.database is None:
             return nullcontext()
-        return self._open_database().request()
+        return self._databases.application().request()
 
-    def _new_transactions(self) -> Transactions:
-        if self.is_joined:
-            return JoinedTransactions(
-                self._open_database, self._engine, self._ledger, self._lock_wait, self._catalog, self._url
-            )
-        return OwnTransactions(
-            self._engine, self._ledger, self._lock_wait, lambda: self._consumer.session_config.engine
-        )
+    def _new_transactions(self) -> JoinedTransactions:
+        return self._transactions_on(self._databases.of, owns_connection=self._databases.is_own)
+
+    def _transactions_on(
+        self, database_of: Callable[[Item | None], Database], *, owns_connection: bool
+    ) -> JoinedTransactions:
+        arguments = (self._engine, self._ledger, self._lock_wait, self._catalog, self._url)
+        return JoinedTransactions(database_of, *arguments, owns_connection=owns_connection)
 
     def process(
         self,
@@ -372,7 +369,8 @@ class Processor:
                 item = Item(items[0].delivery, items[0].event, items[0].handler, items[0].ordering_key)
                 item.entry = items[0].entry
                 item.fail(timeout, Cause.EVENT)
-                transactions = OwnTransactions(self._engine, self._ledger, self._lock_wait)
+                # The handler may block the event loop, or hold the application's last connection.
+                transactions = self._transactions_on(lambda _: self._databases.own(), owns_connection=True)
                 self._runner([item], transactions, Callbacks()).run_units()
                 if item.outcome is LOCKED:
                     self.reporter.failure_not_written(item)

@@ -112,7 +112,7 @@ class UnitRunner:
                 if self._callbacks.call_directly and self._queue.first.needs_direct_call:
                     self._call_directly(self._callbacks.call_directly)
                     continue
-                self._transactions.repeat(self._run_next)
+                self._transactions.repeat(self._queue.first, self._run_next)
                 self._pass_barrier_if_due()
             if self._durability.needs_barrier:
                 self._pass_barrier(self._items)

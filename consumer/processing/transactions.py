@@ -1,4 +1,4 @@
-"""The interface between `UnitRunner` and an engine: `own` without ``database``, and `joined` with it.
+"""The interface between `UnitRunner` and its transactions, which a worker and a rehearsal implement.
 
 For each unit, the runner calls::
 
@@ -7,7 +7,7 @@ For each unit, the runner calls::
     commit, or rollback after an error
     Invocation.close
 
-``tests/consumer/processing/test_contract.py`` runs against both engines.
+``tests/consumer/processing/test_contract.py`` runs against each driver.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ from consumer.ledger.processed import Insert
 from consumer.ledger.session import limit_statements
 from consumer.processing.containment import timeouts
 from consumer.processing.failures.errors import unavailable
-from consumer.processing.outcomes import NO_RESULT, JobResult
+from consumer.processing.outcomes import NO_RESULT, Item, JobResult
 from consumer.processing.planning import Unit
 from outbox.envelope import Envelope
 from outbox.errors import DatabaseUnavailable
@@ -76,11 +76,11 @@ class CopyInvocation:
 class Transactions(ABC):
     """Begins and ends one transaction at a time. It takes a connection when it needs one, and keeps it until `close`.
 
-    Errors of the engine's own statements are psycopg's, whatever the driver.
+    Errors of its own statements are psycopg's, whatever the driver.
 
     Attributes:
         raw: Executes ledger statements in the open transaction.
-        owns_connection: Handlers run on the consumer's connection, where session settings would reach later events.
+        owns_connection: Handlers run on the consumer's engine, where session settings would reach its own statements.
             Otherwise, only the barrier proves that a commit has reached the consumer's database.
         is_reused: The connection was used before this transaction, so an error on it does not prove an outage.
     """
@@ -144,8 +144,8 @@ class Transactions(ABC):
     def disconnect(self) -> None:
         """Discard the connection."""
 
-    def repeat(self, run_next: Callable[[], bool]) -> None:
-        """Call `run_next`, and again while it returns True. An engine may stop earlier."""
+    def repeat(self, first: Item, run_next: Callable[[], bool]) -> None:
+        """Call `run_next` for the unit of `first`, and again while it returns True. It may stop earlier."""
         while run_next():
             pass
 

@@ -7,11 +7,11 @@ immediately. To test against PostgreSQL or with concurrent workers, use the pyte
 * `eager_tasks`: runs the calls of tasks at once.
 * `driver_calls`: finds the eager calls whose transactions a driver has discarded.
 * `events`: converts events to envelopes.
-* `transactions`: runs each handler in a savepoint of the test's Session.
-* `joined`: runs it on the consumer's ``database`` instead.
+* `transactions`: runs each handler in a transaction, on the consumer's ``database`` if it has one.
+* `sessions`, `direct`: run it on the test's Session instead, or without a database.
 * `copies`: writes the rows of kept copies.
 * `ledger`: the in-memory ledger.
-* `recording`: captures the events that handlers record.
+* `recording`: reads back the events that handlers record.
 * `results`: collects and checks the results.
 """
 

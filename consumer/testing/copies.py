@@ -21,17 +21,20 @@ from outbox.errors import SettingsError
 Query = Callable[[str], list[tuple[Any, ...]]]
 
 
-def copy_invocation(copy: KeptCopy, versions: MemoryVersions, query: Query, *, is_postgresql: bool) -> CopyInvocation:
-    """Prepare the writes of the transaction in which `query` runs.
-
-    Raises:
-        SettingsError: The database is not PostgreSQL, or a worker would refuse the table.
-    """
+def require_postgresql(copy: KeptCopy, *, is_postgresql: bool) -> None:
     if not is_postgresql:
         raise SettingsError(
             f"keep_copy: a Rehearsal needs PostgreSQL for table {copy.table}; pass it a sessionmaker that is bound to "
             "a PostgreSQL database, such as sessionmaker(outbox_engine)"
         )
+
+
+def copy_invocation(copy: KeptCopy, versions: MemoryVersions, query: Query) -> CopyInvocation:
+    """Prepare the writes of the transaction in which `query` runs.
+
+    Raises:
+        SettingsError: A worker would refuse the table.
+    """
     connection = cast(Connection, ApplicationConnection(partial(_query_bound, query)))
     layout = check_table(connection, copy)
     return CopyInvocation(partial(_apply, copy, versions, connection, layout))

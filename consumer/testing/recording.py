@@ -1,32 +1,12 @@
-"""Capture the events that handlers record."""
+"""Read back the events that handlers record."""
 
 from __future__ import annotations
 
-from collections.abc import Sequence
-from dataclasses import dataclass
 from datetime import datetime
 from typing import Any
 
-import sqlalchemy
-
 from outbox.envelope import LIFO, PRIORITY, QUEUE_PREFIX, RUN_AT, Event, Job, decode_json, is_queue
 from outbox.postgres.schema import COLUMNS
-
-
-@dataclass(eq=False)
-class Recorder:
-    """Appends the events recorded on `target` to `recorded`. Databases other than PostgreSQL skip the insert."""
-
-    target: sqlalchemy.Connection
-    recorded: list[Event]
-
-    def record(self, session: object, connection: object, events: object, rows: Sequence[tuple[Any, ...]]) -> bool:
-        if connection is self.target:
-            self.recorded += [event_from_row(row) for row in rows]
-        return connection is self.target
-
-    def claim(self, session: object, connection: object, key: object) -> None:
-        return None
 
 
 def event_from_row(values: tuple[Any, ...]) -> Event:

@@ -10,7 +10,6 @@ from dataclasses import replace
 from typing import Any, Self, cast
 
 from consumer.handlers import Consumer
-from consumer.handlers.validation import is_database
 from consumer.ledger import Ledger, OrderingKey
 from consumer.ledger.retries import POSTPONED
 from consumer.processing.barrier import Barrier
@@ -25,10 +24,9 @@ from consumer.processing.outcomes import Item, Outcome
 from consumer.processing.recovery import Recovery
 from consumer.processing.runner import Callbacks, Steps, UnitRunner
 from consumer.testing.events import stream_fields
-from consumer.testing.joined import DatabaseTransactions
 from consumer.testing.ledger import MemoryLedger
 from consumer.testing.results import Result, ResultReporter, Unfinished, raise_failures
-from consumer.testing.transactions import SessionTransactions
+from consumer.testing.transactions import RehearsalTransactions
 from outbox.envelope import Event, is_queue
 from outbox.text.spelling import closest_name
 from outbox.transport import Delivery
@@ -46,7 +44,7 @@ class Rehearsal:
         consumer: The handlers to run.
         session: Omit it if the consumer has a ``database``, which may be PostgreSQL or SQLite; a sessionmaker replaces
             that. Otherwise it is a factory called for each transaction, which may return the same object each time. If
-            it returns a SQLAlchemy Session, on any database, the handler runs on that Session's connection and is
+            it returns a SQLAlchemy Session, on either database, the handler runs on that Session's connection and is
             committed or rolled back as in production. Any other object is passed as the handler's second argument. By
             default, handlers receive None.
     """
@@ -55,9 +53,7 @@ class Rehearsal:
         install_listeners(consumer)
         self._consumer = consumer
         self._ledger = MemoryLedger()
-        self._transactions = SessionTransactions(session or (lambda: None), self._ledger)
-        if consumer.database is not None and (session is None or is_database(session)):
-            self._transactions = DatabaseTransactions(consumer, session or consumer.database, self._ledger)
+        self._transactions = RehearsalTransactions(consumer, session, self._ledger)
         self._reporter = ResultReporter(consumer, ProcessingLimits())
         self._reporter.advise_on_parameters()
         bookkeeper = Bookkeeper(consumer, cast(Ledger, self._ledger), ProcessingLimits(), LockWait(0))

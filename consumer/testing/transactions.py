@@ -1,155 +1,158 @@
-"""Run each handler in a savepoint of the test's Session."""
+"""The transactions of a rehearsal, which cover the test's database and the ledger in memory."""
 
 from __future__ import annotations
 
-import sqlite3
-from collections.abc import Callable
-from contextlib import AbstractContextManager, ExitStack, nullcontext
-from dataclasses import replace
-from functools import cache
+from collections.abc import Callable, Sequence
+from contextlib import AbstractContextManager, ExitStack, closing, nullcontext
+from functools import partial
 from typing import Any
-from unittest.mock import patch
 
-import psycopg
 import sqlalchemy
-from sqlalchemy.orm import Session, SessionTransaction, scoped_session
+from sqlalchemy.orm import Session, scoped_session
 
-from consumer.handlers import Execute, Registered
-from consumer.processing.calls.wrapper import execute
-from consumer.processing.failures.errors import brief
-from consumer.processing.own.django_orm import AliasFinder
-from consumer.processing.own.guard import ENDED
-from consumer.processing.own.invocation import OwnInvocation
+from consumer.handlers import Consumer, Registered
+from consumer.handlers.validation import is_database
+from consumer.ledger.catalog import ASSIGN_TRANSACTION_IDS, COUNT_TRANSACTION_IDS, Catalog, read_catalog
+from consumer.ledger.statements import ApplicationConnection
+from consumer.processing.joined.connection import LentConnection
+from consumer.processing.joined.database import Database, active_scope
+from consumer.processing.joined.drivers import Driver
+from consumer.processing.joined.invocation import JoinedInvocation
+from consumer.processing.joined.loan import Loan
+from consumer.processing.joined.savepoints import FIRST_SAVEPOINT, Work
+from consumer.processing.joined.startup import check_handlers, open_database
 from consumer.processing.planning import Unit
 from consumer.processing.transactions import Invocation, Transactions
-from consumer.testing.copies import copy_invocation
+from consumer.testing.copies import copy_invocation, require_postgresql
+from consumer.testing.direct import DirectInvocation, with_stand_in
 from consumer.testing.ledger import MemoryLedger
-from consumer.testing.recording import Recorder
+from consumer.testing.recording import event_from_row
+from consumer.testing.sessions import SessionDatabase, SessionInvocation
 from outbox.envelope import Event
-from outbox.errors import HandlerMisuse, SettingsError
+from outbox.errors import SettingsError
 from outbox.postgres.drivers import interceptors
 
 
-@cache
-def _placeholder_engine() -> sqlalchemy.Engine:
-    """An empty database that provides transactions when the test supplies no Session."""
-    return sqlalchemy.create_engine("sqlite://")
+class RehearsalTransactions(Transactions):
+    """Inside a test's transaction, each of these is a savepoint. See `Rehearsal` for `session`."""
 
+    is_connected = True
+    is_chained = True
+    owns_connection = True
 
-class SessionTransactions(Transactions):
-    """Each transaction is a savepoint in the test's Session, plus the ledger in memory."""
-
-    is_connected = is_chained = owns_connection = True
-
-    def __init__(self, factory: Callable[[], Any], ledger: MemoryLedger) -> None:
-        self._factory, self._ledger = factory, ledger
-        self._alias_finder = AliasFinder()
-        self._instrumentation = ExitStack()
-        self._snapshot: dict[str, Any] | None = None  # the ledger at BEGIN, while a transaction is open
-        self._unreleased: SessionTransaction | None = None
+    def __init__(self, consumer: Consumer, session: Callable[[], Any] | None, ledger: MemoryLedger) -> None:
+        self._consumer = consumer
+        self._factory = session or (lambda: None)
+        self._target = None  # the ``database``, or its replacement
+        if consumer.database is not None and (session is None or is_database(session)):
+            self._target = session or consumer.database
+        self._ledger = ledger
+        self.raw: Any = None  # the ledger in memory needs no connection
         self.committed_events: list[Event] = []
+        # The open transaction.
+        self._snapshot: dict[str, Any] | None = None  # the ledger at its beginning
+        self._driver: Driver | None = None
+        self._loan: Loan | None = None
+        self._recorded: list[tuple[Event, Work | None]] = []
+        self._call_context = ExitStack()
 
     def begin(self, unit: Unit) -> None:
-        self.close()
-        handler = unit[0].handler
-        given: Any = None if handler and not handler.transactional else self._factory()
-        given = given() if isinstance(given, scoped_session) else given
+        self.rollback()
+        self._snapshot = self._ledger.snapshot()
+
+    def invocation(self, handler: Registered) -> Invocation:
+        if self._target is not None:
+            database = open_database(self._target)  # tests configure it again for each case
+            check_handlers(self._consumer, database)
+            if handler.transactional:
+                return self._in_transaction(handler, database, JoinedInvocation)
+            self._call_context.enter_context(database.request())
+        if not handler.transactional:
+            return DirectInvocation(handler)
+        given = self._new_session()
+        if isinstance(given, Session):
+            database = self._call_context.enter_context(closing(SessionDatabase(given)))
+            return self._in_transaction(handler, database, SessionInvocation)
+        if handler.copy:
+            require_postgresql(handler.copy, is_postgresql=False)
+        return DirectInvocation(with_stand_in(handler, given))
+
+    def _new_session(self) -> object:
+        given = self._factory()
+        if isinstance(given, scoped_session):
+            return given()
         if type(given).__name__.startswith("Async"):
             raise SettingsError(
                 "session: must create a Session, not an AsyncSession; async handlers still receive an AsyncSession. "
                 'Pass a synchronous factory for the test database, such as sessionmaker(create_engine("sqlite:///t.db"))'
             )
-        self._stand_in, self._is_stand_in = given, not isinstance(given, Session)
-        self._session: Session = Session(_placeholder_engine()) if self._is_stand_in else given
-        self._has_own_work = self._session.in_transaction()
-        self.recorded: list[Event] = []
-        try:
-            self._session.flush()
-            self.connection = self._session.connection()
-        except sqlalchemy.exc.SQLAlchemyError as error:
-            raise SettingsError(f"session: cannot begin a transaction: {brief(error)}") from error
-        self.raw: Any = self.connection.connection.driver_connection
-        if isinstance(self.raw, sqlite3.Connection) and not self.raw.in_transaction:
-            self.connection.exec_driver_sql("BEGIN")  # otherwise releasing the savepoint would commit
-        # A handler's rollback ends the inner savepoint; the outer one also covers anything that it does afterwards.
-        self._savepoint = self.connection.begin_nested()
-        self.connection.begin_nested()
-        self._snapshot = self._ledger.snapshot()
-        recorder = Recorder(self.connection, self.recorded)
-        interceptors.append(recorder)
-        self._instrumentation.callback(interceptors.remove, recorder)
-        # As in production, a handler's connection.commit() leaves the transaction open.
-        self._instrumentation.enter_context(patch.object(self.connection, "commit", lambda: None))
+        return given
 
-    def invocation(self, handler: Registered) -> Invocation:
+    def _in_transaction(self, handler: Registered, database: Database, kind: type[JoinedInvocation]) -> Invocation:
+        driver = database.check_out()
+        self._driver = driver
+        self._call_context.callback(lambda: driver.release(driver.is_closed))
+        driver.call(driver.begin)
+        self._loan = driver.call(_lend, driver)
         if handler.copy:
-            is_postgresql = self.connection.dialect.name == "postgresql"
-            return copy_invocation(handler.copy, self._ledger.versions, self._query, is_postgresql=is_postgresql)
-        django = self._alias_finder.find(self.raw) if isinstance(self.raw, psycopg.Connection) else None
-        return OwnInvocation(self._adapted(handler), self.connection, self.raw, django)
-
-    def _query(self, statement: str) -> list[tuple[Any, ...]]:
-        result = self.connection.exec_driver_sql(statement, execution_options={"no_parameters": True})
-        return [tuple(row) for row in result]
+            require_postgresql(handler.copy, is_postgresql=driver.is_postgresql)
+            return copy_invocation(handler.copy, self._ledger.versions, partial(driver.call, driver.query))
+        interceptors.append(self)
+        self._call_context.callback(interceptors.remove, self)
+        return kind(handler, database, self._loan, None)
 
     def commit(self, *_: object, **__: object) -> None:
-        if not self._savepoint.is_active or not getattr(self.raw, "in_transaction", True):
-            raise HandlerMisuse(ENDED)
-        self._end(commit=True)
+        if (driver := self._driver) and self._loan:
+            driver.call(driver.send, *self._loan.savepoints.closing, "RELEASE SAVEPOINT rehearsal")
+            if not driver.is_in_test:
+                driver.call(driver.commit)
+        kept = [event for event, work in self._recorded if not (work and (work.is_undone or work.root.is_open))]
+        self._release()
         self._snapshot = None
-        self.committed_events += self.recorded
+        self.committed_events += kept
 
     def rollback(self) -> None:
         if self._snapshot is not None:
             self._ledger.restore(self._snapshot)
             self._snapshot = None
-            try:
-                if not self._savepoint.is_active:
-                    raise HandlerMisuse(ENDED)
-                self._end(commit=False)
-            except Exception:
-                self._instrumentation.close()
-                self._session.rollback()
+        try:
+            if (driver := self._driver) and driver.is_in_test:
+                driver.call(driver.send, "ROLLBACK TO SAVEPOINT rehearsal", "RELEASE SAVEPOINT rehearsal")
+            elif driver and not driver.is_closed:
+                driver.call(driver.rollback)
+        finally:
+            self._release()
+
+    close = rollback
+    disconnect = rollback
 
     def after_transaction(self) -> AbstractContextManager[None]:
         return nullcontext()
 
-    def _end(self, *, commit: bool) -> None:
-        self._instrumentation.close()
-        while self._savepoint.is_active and (savepoint := self.connection.get_nested_transaction()):
-            (savepoint.commit if commit else savepoint.rollback)()
-        if self._has_own_work or self._session.bind is self.connection:
-            self._session.commit()
-        else:  # bypass the test's Session, whose commit would run the application's hooks a second time
-            self.connection.connection.commit()
-            self._unreleased = self._session.get_transaction()
+    def _release(self) -> None:
+        self._driver = None
+        self._recorded = []
+        self._call_context.close()
 
-    def close(self) -> None:
-        """Release the Session's connection, which after-commit hooks may have needed until now."""
-        self.rollback()
-        if self._unreleased is not None:
-            self._unreleased.close()
-            self._session.expire_all()
-            self._unreleased = None
+    # --- `outbox.postgres.drivers.Interceptor` ---
 
-    disconnect = close
+    def record(self, session: object, connection: Any, events: object, rows: Sequence[tuple[Any, ...]]) -> bool:
+        if (scope := active_scope()) is None or scope.loan is not self._loan:
+            return False
+        view = connection.connection.dbapi_connection if isinstance(connection, sqlalchemy.Connection) else connection
+        work = view.begin_work() if isinstance(view, LentConnection) else None
+        self._recorded += [(event_from_row(row), work) for row in rows]
+        return True
 
-    def _adapted(self, handler: Registered) -> Registered:
-        """Return the handler, wrapped to receive the stand-in if there is one."""
-        if not handler.transactional:
-            return handler
-        if not self._is_stand_in:
-            if handler.raw and not isinstance(self.raw, psycopg.Connection):
-                raise SettingsError("a handler with raw=True needs a session that uses psycopg, or a mock session")
-            return handler
-        given = self._stand_in
+    def claim(self, session: object, connection: object, key: object) -> None:
+        return None
 
-        def function(event: Any, _: object = None) -> object:
-            result = handler.call(event, given)
-            if not isinstance(result, Execute):
-                return result
-            execute(result, given)
-            return None
 
-        wrapper = handler.around
-        return replace(handler, function=function, around=wrapper and (lambda event, _: wrapper(event, given)))
+def _lend(driver: Driver) -> Loan:
+    driver.send("SAVEPOINT rehearsal", FIRST_SAVEPOINT)
+    if not driver.is_postgresql:
+        return Loan(driver, Catalog(), depth=0)
+    driver.send(*ASSIGN_TRANSACTION_IDS, "ROLLBACK TO " + FIRST_SAVEPOINT)
+    [(depth,)] = driver.query(COUNT_TRANSACTION_IDS)  # a test may have savepoints of its own
+    connection: Any = ApplicationConnection(driver.query)
+    return Loan(driver, read_catalog(connection), depth=depth)

@@ -65,7 +65,7 @@ class PeriodicWork:
         every(WATCH_SECONDS, log_unpublished).reset(WATCH_SECONDS)
 
         self._catalog = Scheduler()
-        if parts.processor.is_joined:
+        if context.consumer.transactional_functions:
             self._catalog.every(CATALOG_REFRESH_SECONDS, parts.processor.refresh_catalog).reset(CATALOG_REFRESH_SECONDS)
 
         self._order = Scheduler()

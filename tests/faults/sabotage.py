@@ -31,7 +31,7 @@ from consumer.processing.gateway import Gateway
 from consumer.processing.joined.loan import Loan
 from consumer.processing.joined.savepoints import Savepoints, Work
 from consumer.processing.joined.transactions import JoinedTransactions
-from consumer.processing.own.transactions import OwnTransactions
+from consumer.processing.joined.transactions import JoinedTransactions as OwnTransactions
 from consumer.settings import ConsumerSettings
 from consumer.worker import Worker, feeds
 from consumer.worker.deliveries import FETCHED, RUNNING, Deliveries

@@ -49,9 +49,9 @@ def bound_callback(item: Item) -> Registered | None:
         raw=callback.raw,
         timeout_seconds=callback.timeout_seconds,
         asynchronous=callback.asynchronous,
-        session=callback.session,
+        session_class=callback.session_class,
         takes_session=callback.takes_session,
-        around=callback.session.wrap(callback.around),
+        around=callback.around,
     )
 
 

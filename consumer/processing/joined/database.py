@@ -8,7 +8,7 @@ from contextlib import AbstractContextManager, nullcontext
 from contextvars import ContextVar
 from typing import Any
 
-from consumer.handlers.session_config import SessionConfig
+from consumer.handlers import Registered
 from consumer.processing.joined.drivers import Driver
 from consumer.processing.joined.loan import Hook, Loan
 from outbox.envelope import Envelope
@@ -21,7 +21,7 @@ current_scope: ContextVar[Scope | None] = ContextVar("joined_scope", default=Non
 
 
 class Database(ABC):
-    """The value of ``Consumer(database=…)``.
+    """The value of ``Consumer(database=…)``, or an engine of the consumer's own.
 
     Attributes:
         is_async: Its connections work only on the handlers' event loop.
@@ -69,7 +69,7 @@ class Scope(AbstractContextManager[None]):
     session: Any
 
     @abstractmethod
-    def open_session(self, config: SessionConfig) -> Any:
+    def open_session(self, handler: Registered) -> Any:
         """Return the handler's second argument."""
 
     def commit_session(self) -> None:

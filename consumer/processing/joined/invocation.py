@@ -118,7 +118,7 @@ class JoinedInvocation:
         with Contained(keyboard_interrupt=self.loan.driver.is_async), others or nullcontext(), self._attempt, scope:
             session = None
             if handler.around or (handler.takes_session and not handler.raw):
-                session = scope.open_session(handler.session)
+                session = scope.open_session(handler)
             arguments = handler.arguments(argument, self._raw or session)
             if handler.around is None:
                 with Contained():

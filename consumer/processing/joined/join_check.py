@@ -16,7 +16,6 @@ from typing import Any
 import psycopg
 
 from consumer.handlers import Consumer, Registered
-from consumer.handlers.session_config import SessionConfig
 from consumer.ledger.session import IDENTIFY_TRANSACTION, identify_transaction
 from consumer.processing.failures import errors
 from consumer.processing.joined.adapters.sqlalchemy_engine import EngineDatabase
@@ -108,7 +107,7 @@ class JoinCheck:
                 return _identify(connections[alias])
         scope = active_scope()
         assert scope is not None
-        scope.open_session(SessionConfig())
+        scope.open_session(Registered(self._through_session))
         # Name the engine, because the session may route reads to a replica.
         connection = scope.session.connection(bind_arguments={"bind": self._database.engine})
         identity = _identify(connection.connection)

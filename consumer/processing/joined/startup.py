@@ -7,10 +7,12 @@ from typing import Any
 
 from psycopg import sql
 
-from consumer.handlers import Consumer, Registered
+from consumer.handlers import Consumer
 from consumer.ledger import Connection
 from consumer.ledger.roles import COPYING, HANDLING
 from consumer.ledger.session import describe
+from consumer.processing.django_support.aliases import alias_of
+from consumer.processing.django_support.requests import is_configured
 from consumer.processing.joined.adapters.sqlalchemy_engine import EngineDatabase
 from consumer.processing.joined.database import Database
 from outbox.errors import DatabaseUnavailable, SettingsError
@@ -51,8 +53,7 @@ def default_settings(consumers: Iterable[Consumer]) -> dict[str, Any]:
 
 def check_handlers(consumer: Consumer, database: Database) -> None:
     """Raise SettingsError unless the handlers can use the database."""
-    own = [each for each in consumer.transactional_functions if not (isinstance(each, Registered) and each.copy)]
-    unfit = [each.function for each in own if each.asynchronous != database.is_async]
+    unfit = [each.function for each in consumer.application_functions if each.asynchronous != database.is_async]
     if not unfit or database.serves_async_handlers:
         return
     names = ", ".join(getattr(function, "__qualname__", repr(function)) for function in unfit)
@@ -63,6 +64,18 @@ def check_handlers(consumer: Consumer, database: Database) -> None:
         f"consumer {consumer.name}: its database is synchronous, so {names} must be a plain `def`, which can call "
         "async code with asyncio.run()"
     )
+
+
+def check_django(consumer: Consumer, ours: Connection) -> None:
+    """Raise SettingsError if a consumer without ``database`` would leave Django's ORM out of its transactions."""
+    if consumer.database is not None or not (consumer.application_functions and is_configured()):
+        return
+    if alias := alias_of(describe(ours).identity):
+        raise SettingsError(
+            f"consumer {consumer.name}: Django's database {alias!r} is the consumer's, but its ORM would commit apart "
+            f'from the event. Write Consumer(…, database="{alias}"), or pass the SQLAlchemy engine that the handlers '
+            "use. That also gives tasks and schedules a transaction, unless they have transaction=False"
+        )
 
 
 def check_database(consumer: Consumer, theirs: Connection, ours: Connection, schema: str) -> None:

@@ -34,7 +34,7 @@ from consumer.processing.joined.greenlets import outside_loop, repeat_on_loop
 from consumer.processing.joined.invocation import JoinedInvocation
 from consumer.processing.joined.loan import Loan
 from consumer.processing.joined.savepoints import FIRST_SAVEPOINT
-from consumer.processing.outcomes import READY
+from consumer.processing.outcomes import READY, Item
 from consumer.processing.planning import Unit, has_handler
 from consumer.processing.transactions import CopyInvocation, Invocation, Transactions, first_statement, statement_limit
 from outbox.errors import DatabaseUnavailable, SettingsError
@@ -58,23 +58,25 @@ class JoinedTransactions(Transactions):
     """Transactions on the application's connections. Session settings stay on them, as between two requests.
 
     Args:
-        database: Returns the application's database, which must not be read before startup.
+        database_of: See `Databases.of`, which must not be called before startup.
         url: The consumer's own, for `Watch`.
     """
 
-    owns_connection = False
-
     def __init__(
         self,
-        database: Callable[[], Database],
+        database_of: Callable[[Item | None], Database],
         engine: sqlalchemy.Engine,
         ledger: Ledger,
         lock_wait: LockWait,
         catalog: CatalogCache,
         url: str = "",
+        *,
+        owns_connection: bool,
     ) -> None:
         self._url = url
-        self._database = database
+        self._database_of = database_of
+        self._selected: Database | None = None
+        self.owns_connection = owns_connection
         self._ledger = ledger
         self._lock_wait = lock_wait
         self._gateway = Gateway(engine, ledger)
@@ -102,7 +104,17 @@ class JoinedTransactions(Transactions):
     def is_chained(self) -> bool:
         return self._is_chained
 
+    def select(self, database: Database) -> None:
+        """Use this database for the following transactions."""
+        if database is not self._selected:
+            self._release(discard=False)
+            self._selected = database
+
+    def _database(self) -> Database:
+        return self._selected or self._database_of(None)
+
     def begin(self, unit: Unit) -> InsertResult | None:
+        self.select(self._database_of(unit[0]))
         self._can_chain = has_handler(unit)  # the others run at READ COMMITTED, which a chain would pass on
         if not self._can_chain or (self._begun and self._begun.unit is not unit):
             self.rollback()
@@ -211,16 +223,16 @@ class JoinedTransactions(Transactions):
         loan = Loan(self._driver, Catalog(), depth=1, schema=self._ledger.schema)
         return JoinedInvocation(handler, self._database(), loan, engine=None)
 
-    def repeat(self, run_next: Callable[[], bool]) -> None:
+    def repeat(self, first: Item, run_next: Callable[[], bool]) -> None:
         """With an async driver, run the units on the event loop, which saves the switches between threads."""
         if not self._has_started:
             with self._gateway.autocommit() as raw:  # it shows whether the settings, and any pooler, allow that
                 self._scripts.may_prepare = raw.prepare_threshold is not None
             self._has_started = True
-        if self._database().is_async:
+        if self._database_of(first).is_async:
             repeat_on_loop(run_next)
         else:
-            super().repeat(run_next)
+            super().repeat(first, run_next)
 
     def commit(self, journal: Sequence[Insert], *, durable: bool, following: Unit | None) -> None:
         """Commit. If the transaction of `following` can be chained to this one, a single script does both::
@@ -244,6 +256,8 @@ class JoinedTransactions(Transactions):
             statements.append("SET LOCAL synchronous_commit = off")
         if not (self._can_chain and following and has_handler(following)):
             following = None  # no chain
+        elif self._database_of(following[0]) is not self._selected:
+            following = None
         opening: list[str] = []
         rows = 0
         if following:
@@ -319,7 +333,15 @@ class JoinedTransactions(Transactions):
             except psycopg.Error:
                 self._release(discard=True)
 
+    def yield_to_barrier(self) -> None:
+        if self.owns_connection:  # the barrier uses the same pool
+            self._release(discard=False)
+            self._is_lost = False  # the barrier checks what was committed before the loss
+        super().yield_to_barrier()
+
     def check_same_server(self) -> None:
+        if self.owns_connection:
+            return
         self.connect()
         theirs = describe(self.raw)
         self.rollback()
@@ -341,6 +363,7 @@ class JoinedTransactions(Transactions):
                 )
 
     def check_writable(self) -> None:
+        self.yield_to_barrier()
         outside_loop(self._check_ledger)
 
     def _check_ledger(self) -> None:

@@ -6,6 +6,7 @@ import asyncio
 import itertools
 import uuid
 from collections.abc import Callable, Iterator
+from contextlib import closing
 from typing import Any
 
 import pytest
@@ -15,8 +16,12 @@ from sqlalchemy.ext.asyncio import AsyncAttrs, AsyncSession
 from sqlalchemy.orm import DeclarativeBase, Mapped, mapped_column, relationship
 
 from consumer import Consumer, Envelope
-from consumer.processing.gateway import driver_connection
-from consumer.processing.own.invocation import OwnInvocation
+from consumer.ledger import Ledger
+from consumer.ledger.catalog import CatalogCache
+from consumer.processing.bookkeeping import LockWait
+from consumer.processing.joined.adapters.sqlalchemy_engine import install_listeners
+from consumer.processing.joined.databases import Databases
+from consumer.processing.joined.transactions import JoinedTransactions
 from outbox.envelope import uuid7
 from outbox.postgres import connections
 from outbox.transport import Delivery
@@ -73,16 +78,22 @@ def call(engine: sqlalchemy.Engine) -> CallHandler:
         (consumer.on_batch if batch else consumer.on)("credited", **options)(function)
         handler = consumer.handler("credited")
         assert handler is not None
-        with engine.connect() as connection:
-            raw = driver_connection(connection)
-            connection.execute(text("SELECT 1"))  # begins the transaction, as the ledger insert would
-            invocation, committed = OwnInvocation(handler, connection, raw), False
+        install_listeners(consumer)
+        databases = Databases(consumer, engine)
+        arguments = (engine, Ledger("kinds"), LockWait(2), CatalogCache())
+        transactions = JoinedTransactions(databases.of, *arguments, owns_connection=True)
+        with closing(databases), closing(transactions):
+            transactions.select(*databases.in_use())
+            transactions.begin_without_unit()
+            invocation = transactions.invocation(handler)
+            committed = False
             try:
                 invocation.call(events or [event()], overdue)
-                raw.commit()
+                transactions.commit((), durable=True, following=None)
                 committed = True
             finally:
-                assert invocation.close(committed=committed) == []
+                with transactions.after_transaction():
+                    assert invocation.close(committed=committed) == []
 
     return run
 

@@ -20,7 +20,7 @@ from consumer import Consumer, Envelope, Reject
 from consumer.operations.jobs import open_job_admin, status_of
 from consumer.processing import durability
 from consumer.processing.outcomes import APPLIED, DUPLICATE, Outcome
-from consumer.processing.own.transactions import OwnTransactions
+from consumer.processing.joined.transactions import JoinedTransactions as OwnTransactions
 from consumer.processing.processor import Processor
 from consumer.settings import ConsumerSettings
 from consumer.worker import Worker

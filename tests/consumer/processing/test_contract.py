@@ -1,4 +1,4 @@
-"""The interface of `consumer.processing.transactions`, on each engine and driver."""
+"""The interface of `consumer.processing.transactions`, on each driver."""
 
 import psycopg
 import pytest
@@ -13,10 +13,9 @@ from consumer.processing.decoding import decode
 from consumer.processing.failures.policy import ProcessingLimits
 from consumer.processing.gateway import Gateway
 from consumer.processing.joined.adapters.sqlalchemy_engine import install_listeners
-from consumer.processing.joined.startup import open_database
+from consumer.processing.joined.databases import Databases
 from consumer.processing.joined.transactions import JoinedTransactions
 from consumer.processing.outcomes import Item
-from consumer.processing.own.transactions import OwnTransactions
 from outbox.errors import DatabaseUnavailable, HandlerMisuse
 from tests.consumer.processing.application import ASYNC_DRIVERS, SYNC_DRIVERS, Application
 from tests.support.bank import ADD_NOTE, delivery
@@ -31,17 +30,12 @@ class Engine:
     def __init__(self, bank, driver):
         arguments = bank.engine(), Ledger("bank"), LockWait(2)
         self.barrier = Barrier(Gateway(*arguments[:2]).execute_barrier, LockWait(2), reporter=None)
-        self.then, is_async = lambda session: None, driver in ASYNC_DRIVERS
-        if driver == "own":
+        self.then = lambda session: None
+        is_async = driver in (*ASYNC_DRIVERS, "own_async")
+        if driver.startswith("own"):
             self.consumer = Consumer("bank", topics=["bank"])
-            self.transactions = OwnTransactions(*arguments)
         else:
             self.consumer = Application(bank, driver).consumer()
-            database = open_database(self.consumer.database)
-            bank.callback(database.close)
-            self.transactions = JoinedTransactions(lambda: database, *arguments, CatalogCache())
-        install_listeners(self.consumer)
-        bank.callback(self.transactions.close)
 
         def handle(envelope, session):
             session.execute(ADD_NOTE, {"body": envelope.payload})
@@ -51,6 +45,13 @@ class Engine:
             await session.run_sync(lambda sync: handle(envelope, sync))
 
         self.consumer.on("note")(handle_async if is_async else handle)
+        install_listeners(self.consumer)
+        databases = Databases(self.consumer, arguments[0])
+        bank.callback(databases.close)
+        self.transactions = JoinedTransactions(
+            databases.of, *arguments, CatalogCache(), owns_connection=databases.is_own
+        )
+        bank.callback(self.transactions.close)
 
     def unit(self, body):
         return [decode(delivery("note", body, key=None), self.consumer, ProcessingLimits())]
@@ -72,7 +73,7 @@ class Engine:
         return [item.ledger_outcome for item in items]
 
 
-@pytest.fixture(params=["own", *SYNC_DRIVERS, *ASYNC_DRIVERS])
+@pytest.fixture(params=["own", "own_async", *SYNC_DRIVERS, *ASYNC_DRIVERS])
 def engine(request, bank):
     return Engine(bank, request.param)
 

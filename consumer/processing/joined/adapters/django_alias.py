@@ -22,7 +22,7 @@ from django.db.backends.signals import connection_created
 from django.utils.connection import ConnectionDoesNotExist
 from psycopg.conninfo import conninfo_to_dict, make_conninfo
 
-from consumer.handlers.session_config import SessionConfig
+from consumer.handlers import Registered
 from consumer.processing.aio.event_loop import is_on_loop
 from consumer.processing.calls.other_connections import report_separate_commit
 from consumer.processing.django_support.atomic import OuterBlocks, is_atomic_wrapped, replaced_attributes
@@ -185,7 +185,7 @@ class _DjangoScope(Scope):
             if self._leave_hook:
                 self.loan.hooks.insert(0, self._leave_hook)
 
-    def open_session(self, config: SessionConfig) -> Any:
+    def open_session(self, handler: Registered) -> Any:
         return self.session
 
     def commit_session(self) -> None:

@@ -15,8 +15,7 @@ from sqlalchemy import Connection, Engine, Pool, SingletonThreadPool, StaticPool
 from sqlalchemy.event.attr import _ListenerCollection
 from sqlalchemy.orm import Session, SessionTransaction
 
-from consumer.handlers import Consumer, separate_commit
-from consumer.handlers.session_config import SessionConfig
+from consumer.handlers import Consumer, Registered, separate_commit
 from consumer.processing.calls import other_connections
 from consumer.processing.calls.other_connections import has_unflushed_work
 from consumer.processing.joined import database, leftovers
@@ -150,19 +149,25 @@ class EngineDatabase(Database):
             if previous is not None:
                 registry.set(previous)
 
-    def new_session(self, config: SessionConfig) -> Any:
+    def new_session(self, handler: Registered) -> Any:
         """Create a session with the application's factory. An engine has none, so the annotation gives the class."""
         if factory := self.scoped or self.maker:
             return factory()
         if not self.is_async:
-            return (Session, *config.classes)[-1](self._bind)
+            return session_class_of(handler, Session)(self._bind)
         from sqlalchemy.ext.asyncio import AsyncSession  # requires greenlet, which is optional
 
-        return (AsyncSession, *config.async_classes)[-1](self._bind)
+        return session_class_of(handler, AsyncSession)(self._bind)
 
     def close(self) -> None:
         if diverted := DivertedPool.of(self.engine.pool):
             diverted.close_loop_pool()
+
+
+def session_class_of(handler: Registered, base: type) -> Any:
+    """Return the class with which the handler annotates its session, if that derives from `base`, or else `base`."""
+    annotated = handler.session_class
+    return annotated if annotated and issubclass(annotated, base) else base
 
 
 def _copy_of(pool: Pool) -> Pool:
@@ -235,8 +240,8 @@ class _EngineScope(Scope):
             for tracked in unfinished:
                 cleanup.callback(tracked.release)
 
-    def open_session(self, config: SessionConfig) -> Any:
-        session = self.owner.new_session(config)
+    def open_session(self, handler: Registered) -> Any:
+        session = self.owner.new_session(handler)
         self.session = getattr(session, "sync_session", session)
         self.track(self.session)
         return session
@@ -395,13 +400,19 @@ def _on_execute(_cursor: object, statement: str, *arguments: Any) -> None:
             scope.separate_writes.setdefault(connection.get_transaction(), parsed.summary)
 
 
+def _uses_sessions(consumer: Consumer) -> bool:
+    if consumer.database is None:
+        return bool(consumer.application_functions)
+    return not isinstance(consumer.database, str)
+
+
 def install_listeners(*consumers: Consumer) -> None:
     """Listen to all engines if a handler has a transaction, and to all sessions if a database is SQLAlchemy's.
 
     SQLAlchemy's listener lists must not change while other threads read them, so call this before starting threads.
     Each list gets one listener at most, so a later call changes none that a running worker's listeners are in.
     """
-    needs_sessions = any(not isinstance(consumer.database, str | None) for consumer in consumers)
+    needs_sessions = any(map(_uses_sessions, consumers))
     needs_engines = needs_sessions or any(consumer.transactional_functions for consumer in consumers)
     if any(isinstance(consumer.database, str) for consumer in consumers) and find_spec("django"):
         leftovers.guard_django_connections()
