@@ -35,6 +35,13 @@ class SessionDatabase(EngineDatabase):
 
     def close(self) -> None:
         """Commit what the rehearsal has kept, with any work of the test that the Session had before."""
+        try:
+            self._commit()
+        except Exception:
+            self._session.rollback()
+            raise
+
+    def _commit(self) -> None:
         session = self._session
         assert self.test_connection is not None
         if self._has_own_work or session.bind is self.test_connection:

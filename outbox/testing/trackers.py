@@ -81,6 +81,8 @@ class SQLAlchemyTracker:
     def add(self, write: Write, session: Any) -> None:
         self._writes.append(write)
         self._session_writes.append(write)
+        if on_failed_attempt := getattr(self._connection.connection, "on_failed_attempt", None):  # a handler's view
+            on_failed_attempt(partial(_mark, [write], "rolled back"))
         if session is not self._connection:
             self._sessions.add(unscoped(session))
 
@@ -124,12 +126,10 @@ class SQLAlchemyTracker:
         return session in self._sessions or getattr(session, "bind", None) is self._connection
 
     def session_committed(self, session: Session) -> None:
-        """Count the commit of a Session inside an outer transaction, such as a test's or the consumer's."""
+        """Count the commit of a Session inside an outer transaction, such as a test's."""
         if not self._is_joined(session) or session.in_nested_transaction() or self._aborted:
             return
         _mark((write for write in self._session_writes if write.state == "open"), "committed")
-        if session.is_active:  # the consumer fires this hook itself, after a COMMIT that SQLAlchemy does not see
-            self._reset()
 
     def session_ended(self, session: Session) -> None:
         if self._is_joined(session):

@@ -9,12 +9,12 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import nullcontext
 
 import pytest
+from consumer.flask import init_app
 from flask import Flask, current_app, g, has_app_context
 from flask_sqlalchemy import SQLAlchemy
 from sqlalchemy import NullPool, event, text
 
 from consumer import Consumer, Execute, Reject
-from consumer.flask import init_app
 from consumer.processing.calls import other_connections
 from consumer.processing.processor import Processor
 from consumer.testing import Rehearsal

@@ -8,10 +8,10 @@ from collections import Counter
 from collections.abc import Callable
 
 import pytest
+from consumer.flask import init_app
 from sqlalchemy import Engine, select
 
 from consumer import Consumer
-from consumer.flask import init_app
 from examples.flask.app import create_app, loyalty, reward_order
 from examples.flask.models import Award, db
 from examples.flask.test_orders import app, test_order_earns_points_once  # noqa: F401  # pytest collects them here

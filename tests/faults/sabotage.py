@@ -28,10 +28,10 @@ from consumer.ledger.processed import ProcessedMessages
 from consumer.ledger.versions import Versions
 from consumer.processing.barrier import Barrier
 from consumer.processing.gateway import Gateway
+from consumer.processing.joined import transactions as joined_transactions
 from consumer.processing.joined.loan import Loan
 from consumer.processing.joined.savepoints import Savepoints, Work
 from consumer.processing.joined.transactions import JoinedTransactions
-from consumer.processing.joined.transactions import JoinedTransactions as OwnTransactions
 from consumer.settings import ConsumerSettings
 from consumer.worker import Worker, feeds
 from consumer.worker.deliveries import FETCHED, RUNNING, Deliveries
@@ -80,7 +80,7 @@ def acknowledges_first() -> None:
 
 def _disable_chained_claims() -> None:
     """Route every event through `ProcessedMessages.insert` and `Versions.lock`, so that one patch covers all events."""
-    _patch(OwnTransactions, "_opening", lambda *_: [])
+    _patch(joined_transactions, "first_statement", lambda *_: None)
 
 
 def _misread_versions(change: Callable[[int], int | None]) -> None:

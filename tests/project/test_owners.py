@@ -21,7 +21,10 @@ def sources():
 @pytest.mark.parametrize(
     ("pattern", "owners"),
     [
-        (r"psycopg\.(\w+\.)?connect\(", ["outbox/postgres/connections.py"]),
+        (
+            r"psycopg\.(\w+\.)?connect\(",
+            ["consumer/processing/joined/adapters/async_engine.py", "outbox/postgres/connections.py"],
+        ),
         (r"sys\.executable", ["outbox/cli/interpreter.py"]),
         (r"""\.wait = |wait=wait\b|\["wait"\]|del \w+\.wait\b""", ["outbox/postgres/watchdog.py"]),
         (r"addaudithook", []),

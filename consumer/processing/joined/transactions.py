@@ -318,8 +318,14 @@ class JoinedTransactions(Transactions):
 
     @contextmanager
     def after_transaction(self) -> Iterator[None]:
-        """Return the connection, so that application code finds one even if its pool has no other."""
-        self._release(discard=False)
+        """Return the application's connection, so that its code finds one even if its pool has no other.
+
+        The consumer's own is kept, because `Recovery` may yet discard it.
+        """
+        if self.owns_connection and self.is_connected:
+            self.rollback()
+        else:
+            self._release(discard=False)
         yield
 
     def rollback(self) -> None:

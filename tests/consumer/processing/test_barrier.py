@@ -19,8 +19,8 @@ from sqlalchemy.orm import Session
 from consumer import Consumer, Envelope, Reject
 from consumer.operations.jobs import open_job_admin, status_of
 from consumer.processing import durability
+from consumer.processing.joined.transactions import JoinedTransactions
 from consumer.processing.outcomes import APPLIED, DUPLICATE, Outcome
-from consumer.processing.joined.transactions import JoinedTransactions as OwnTransactions
 from consumer.processing.processor import Processor
 from consumer.settings import ConsumerSettings
 from consumer.worker import Worker
@@ -149,18 +149,18 @@ Before = Callable[..., list[Any]]
 
 @pytest.fixture
 def before(monkeypatch: pytest.MonkeyPatch) -> Before:
-    """Run an action before the nth call of a `OwnTransactions` method. Return a list of each call's connection."""
+    """Run an action before the nth call of a `JoinedTransactions` method. Return a list of each call's connection."""
 
     def patch(method: str, action: Callable[[], object] = lambda: None, nth: int = 1) -> list[Any]:
-        original, connections = getattr(OwnTransactions, method), []
+        original, connections = getattr(JoinedTransactions, method), []
 
-        def patched(self: OwnTransactions, *arguments: Any, **options: Any) -> Any:
-            connections.append(getattr(self, "raw", None))
+        def patched(self: JoinedTransactions, *arguments: Any, **options: Any) -> Any:
+            connections.append(self._driver and self._driver.native)
             if len(connections) == nth:
                 action()
             return original(self, *arguments, **options)
 
-        monkeypatch.setattr(OwnTransactions, method, patched)
+        monkeypatch.setattr(JoinedTransactions, method, patched)
         return connections
 
     return patch

@@ -13,7 +13,7 @@ import sqlalchemy
 from sqlalchemy import text
 from sqlalchemy.exc import IntegrityError
 from sqlalchemy.ext.asyncio import AsyncSession
-from sqlalchemy.orm import Session, sessionmaker
+from sqlalchemy.orm import Session
 
 from consumer import Consumer, Envelope, Execute, Reject
 from consumer.processing.outcomes import Outcome
@@ -30,10 +30,8 @@ SETTING = "SELECT current_setting('app.tenant')"
 
 @pytest.mark.parametrize("kind", ["sync", "async", "raw", "batch"])
 def test_context_reaches_the_handler_and_hooks(kind: str, engine: sqlalchemy.Engine) -> None:
-    factory, seen = sessionmaker(), dict[str, object]()
-    for hook in ("before_commit", "before_flush", "after_commit"):
-        sqlalchemy.event.listen(factory, hook, lambda *_, hook=hook: seen.update({hook: tenant.get()}))
-    app = Consumer("kinds", topics=["accounts"], session_factory=factory)
+    seen = dict[str, object]()
+    app = Consumer("kinds", topics=["accounts"])
 
     def plain(event: object, session: Session) -> None:
         seen.update(variable=tenant.get(), setting=session.scalar(text(SETTING)))
@@ -51,6 +49,8 @@ def test_context_reaches_the_handler_and_hooks(kind: str, engine: sqlalchemy.Eng
     def set_tenant(event: Any, session: Session) -> Iterator[None]:
         key = event[0].key if kind == "batch" else event.key
         tenant.set(key)
+        for hook in ("before_commit", "before_flush", "after_commit"):
+            sqlalchemy.event.listen(session, hook, lambda *_, hook=hook: seen.update({hook: tenant.get()}))
         session.execute(text("SELECT set_config('app.tenant', :key, true)"), {"key": key})
         session.add(Account(id="B"))
         yield

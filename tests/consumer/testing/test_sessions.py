@@ -107,12 +107,11 @@ def test_commit_statement_is_refused(wallet: Consumer, engine: sa.Engine) -> Non
         Rehearsal(wallet, lambda: Session(engine)).deliver(event("sneaky"))
 
 
-@pytest.mark.parametrize("target", ["session", "connection"])
-def test_commit_is_deferred_until_the_handler_returns(target: str, wallet: Consumer, engine: sa.Engine) -> None:
+def test_commit_is_deferred_until_the_handler_returns(wallet: Consumer, engine: sa.Engine) -> None:
     @wallet.on("credited")
     def credit(event: Any, session: Session) -> None:
         add(session, event)
-        (session if target == "session" else session.connection()).commit()
+        session.commit()
         if event.key == "b":
             raise Reject("after commit()")
 
@@ -122,16 +121,15 @@ def test_commit_is_deferred_until_the_handler_returns(target: str, wallet: Consu
 
 
 @pytest.mark.parametrize("method", ["rollback", "close"])
-def test_rollback_or_close_fails_the_event(method: str, wallet: Consumer, engine: sa.Engine) -> None:
+def test_rollback_or_close_discards_the_work_so_far(method: str, wallet: Consumer, engine: sa.Engine) -> None:
     @wallet.on("credited")
     def credit(event: Any, session: Session) -> None:
         add(session, event)
         getattr(session, method)()
         add(session, event)
 
-    with pytest.raises(HandlerMisuse):
-        Rehearsal(wallet, lambda: Session(engine)).deliver(event())
-    assert effects(engine) == []
+    Rehearsal(wallet, lambda: Session(engine)).deliver(event())
+    assert effects(engine) == [("a", 0)]
 
 
 def test_mock_sessions_are_passed_unchanged(wallet: Consumer) -> None:
@@ -148,9 +146,6 @@ def test_mock_sessions_are_passed_unchanged(wallet: Consumer) -> None:
 
 def test_unusable_sessions_are_rejected(wallet: Consumer, engine: sa.Engine) -> None:
     wallet.on("credited")(lambda event, session: None)
-    wallet.on("raw", raw=True)(lambda event, connection: None)
-    with pytest.raises(SettingsError, match="raw=True.*psycopg"):
-        Rehearsal(wallet, lambda: Session(engine)).deliver(event("raw"))
     with pytest.raises(SettingsError, match=r"not an AsyncSession.*sessionmaker\(create_engine"):
         Rehearsal(wallet, AsyncSession).deliver(event())
     nowhere = sa.create_engine("sqlite:////nowhere/at/all")

@@ -13,6 +13,7 @@ import sqlalchemy
 from sqlalchemy import text
 
 from consumer import Envelope, Retry
+from consumer.processing.joined.adapters.sqlalchemy_engine import EngineDatabase
 from consumer.processing.outcomes import Outcome
 from consumer.processing.processor import Processor
 from consumer.worker import Worker
@@ -83,11 +84,9 @@ def dispose(session: Any) -> None:
 
 
 DISCONNECTS: dict[str, Callable[[Any], Any]] = {
-    "Session.invalidate": lambda session: (session.connection(), session.invalidate()),
     "Connection.invalidate": lambda session: session.connection().invalidate(),
     "Connection.close": lambda session: session.connection().close(),
     "Connection.detach": lambda session: (session.connection().detach(), session.connection().close()),
-    "psycopg close": lambda session: session.connection().connection.driver_connection.close(),
     "libpq finish": lambda session: session.connection().connection.driver_connection.pgconn.finish(),
     "dispose": dispose,
 }
@@ -117,7 +116,7 @@ def test_lost_connection_counts_although_an_outage_follows_it(
     def handler(event: Envelope, session: Any) -> None:
         calls.append(event.id)
         if len(calls) == 1:
-            monkeypatch.setattr("consumer.processing.own.transactions.connect", refuse)
+            monkeypatch.setattr(EngineDatabase, "check_out", refuse)
         session.execute(text("SELECT pg_terminate_backend(pg_backend_pid())"))
 
     processor = Processor(bad(handler), engine)

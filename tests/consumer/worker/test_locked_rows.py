@@ -104,7 +104,12 @@ def test_cancelled_lock_wait_does_not_block_other_events(
     with ThreadPoolExecutor(1) as pool, frozen(database.url) as (ledger, connection):
         ledger.processed.insert(connection, [uuid.UUID(batch[1].fields[b"id"].decode())])
         outcomes = pool.submit(Processor(wallet(), engine, lock_wait_seconds=3600).process, batch)
-        eventually(lambda: database.one(cancel, connection.info.backend_pid))
+
+        def cancel_until_done():  # a wait that shares the previous commit's round trip is repeated on its own
+            database.connection.execute(cancel, [connection.info.backend_pid])
+            return outcomes.done()
+
+        eventually(cancel_until_done)
         assert outcomes.result(60) == [APPLIED, LOCKED, APPLIED]
     assert errors(caplog) == []
 

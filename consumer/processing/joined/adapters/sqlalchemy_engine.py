@@ -261,7 +261,8 @@ class _EngineScope(Scope):
                 tracked.release()
 
     def rollback_hooks(self) -> list[Hook]:
-        return [hook for tracked in self.sessions.values() for hook in tracked.rollback_hooks]
+        of_sessions = [hook for tracked in self.sessions.values() for hook in tracked.rollback_hooks]
+        return [*self.checkouts.rollback_hooks, *of_sessions]
 
     def close(self, *, committed: bool | None) -> None:
         for session, tracked in self.sessions.items():

@@ -70,6 +70,7 @@ class Checkouts:
 
     def __init__(self, pool: Pool, real: Any, loan: Loan, *, autocommit: bool) -> None:
         self.real = real
+        self.rollback_hooks: list[Hook] = []
         self._listeners = pool.dispatch
         self._loan = loan
         self._autocommit = autocommit
@@ -153,6 +154,10 @@ class PooledView:
         """If a close would discard events, warn after the event's commit. A failed attempt loses nothing."""
         if any(work.root.is_open and not work.is_undone for work in self._work_with_events):
             self.dbapi_connection.loan.hooks.append(Hook(warn))
+
+    def on_failed_attempt(self, callback: Callable[[], None]) -> None:
+        """Tell `outbox.testing.capture` if the event's transaction is rolled back, which undoes this view's commits."""
+        self._checkouts.rollback_hooks.append(Hook(callback))
 
     def close(self) -> None:
         self._checkouts.check_in(self)

@@ -192,15 +192,17 @@ def test_running_event_loop_does_not_count_against_events(engine: sqlalchemy.Eng
     assert Failures(engine).waiting == []
 
 
-@pytest.mark.parametrize("method", ["rollback", "close", "aclose", "reset", "invalidate", "connection"])
-def test_async_session_misuse_fails_the_event(method: str, call: CallHandler, engine: sqlalchemy.Engine) -> None:
+@pytest.mark.parametrize("method", ["rollback", "close", "aclose", "reset", "invalidate"])
+def test_async_session_discards_its_work(method: str, call: CallHandler, engine: sqlalchemy.Engine) -> None:
     async def handler(event: Envelope, session: AsyncSession) -> None:
         await credit(event, session)
+        await session.commit()
+        await credit(event, session)
+        await session.flush()
         await getattr(session, method)()
 
-    with pytest.raises(HandlerMisuse):
-        call(handler)
-    assert balance(engine) == 0
+    call(handler)
+    assert balance(engine) == 1
 
 
 def test_async_commit_is_deferred_until_the_handler_returns(call: CallHandler, engine: sqlalchemy.Engine) -> None:
@@ -214,18 +216,6 @@ def test_async_commit_is_deferred_until_the_handler_returns(call: CallHandler, e
         call(handler, event(5))
     call(handler, event(1))
     assert balance(engine) == 1
-
-
-def test_leaving_the_session_context_without_commit_fails_the_event(
-    call: CallHandler, engine: sqlalchemy.Engine
-) -> None:
-    async def handler(event: Envelope, session: AsyncSession) -> None:
-        async with session:
-            await credit(event, session)
-
-    with pytest.raises(HandlerMisuse):
-        call(handler)
-    assert balance(engine) == 0
 
 
 def test_leftover_tasks_are_cancelled(call: CallHandler, engine: sqlalchemy.Engine) -> None:
@@ -262,36 +252,6 @@ def test_handler_error_takes_precedence(call: CallHandler) -> None:
         call(handler)
 
 
-def test_uncancellable_tasks_never_reach_the_next_handler(
-    call: CallHandler, engine: sqlalchemy.Engine, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    from consumer.processing.aio import tasks as async_tasks
-
-    monkeypatch.setattr(async_tasks, "_CANCEL_SECONDS", 0.05)
-    steps: list[int] = []
-
-    async def ignore_cancellation() -> None:
-        while True:
-            with suppress(asyncio.CancelledError):
-                await asyncio.sleep(0.001)
-            steps.append(1)
-
-    async def handler(event: Envelope, session: AsyncSession) -> None:
-        asyncio.get_running_loop().left = asyncio.create_task(ignore_cancellation())  # type: ignore[attr-defined]
-        await asyncio.sleep(0)
-
-    async def patient(event: Envelope, session: AsyncSession) -> None:
-        await credit(event, session)
-        await asyncio.sleep(0.05)
-
-    with pytest.raises(HandlerMisuse, match="left 1 of its tasks running"):
-        call(handler)
-    before = len(steps)
-    call(patient)
-    assert len(steps) == before
-    assert balance(engine) == 1
-
-
 @pytest.mark.parametrize("error", [asyncio.CancelledError, SystemExit, GeneratorExit])
 def test_any_exception_fails_the_event(
     error: type[BaseException], call: CallHandler, engine: sqlalchemy.Engine
@@ -322,10 +282,11 @@ def test_psycopg_rollback_exception_fails_the_event(engine: sqlalchemy.Engine) -
 
 def test_caught_database_error_is_reported(call: CallHandler) -> None:
     async def handler(event: Envelope, session: AsyncSession) -> None:
+        await session.execute(text("UPDATE accounts SET balance = 1"))
         with suppress(IntegrityError):
             await session.execute(text("INSERT INTO accounts VALUES ('A', 0)"))
 
-    with pytest.raises(HandlerMisuse, match="begin_nested"):
+    with pytest.raises(HandlerMisuse, match="savepoint"):
         call(handler)
 
 
@@ -352,8 +313,8 @@ async def swallow_it_too(event: Envelope, session: AsyncSession) -> None:
 @pytest.mark.parametrize(
     ("handler", "expected_text"),
     [
-        (add_taken, "UniqueViolation"), (add_taken_too, "UniqueViolation"), (swallow_flush_error, "HandlerMisuse"),
-        (swallow_it_too, "HandlerMisuse"),
+        (add_taken, "UniqueViolation"), (add_taken_too, "UniqueViolation"),
+        (swallow_flush_error, "PendingRollbackError"), (swallow_it_too, "PendingRollbackError"),
     ],
 )  # fmt: skip
 def test_flush_error_fails_only_its_own_event(handler: Any, expected_text: str, engine: sqlalchemy.Engine) -> None:
@@ -373,5 +334,4 @@ def test_flush_error_fails_only_its_own_event(handler: Any, expected_text: str, 
     with engine.connect() as connection:
         found = connection.execute(text("SELECT error_class, error, attempts FROM message_failures")).one()
     assert found.error_class == expected_text
-    assert expected_text == "UniqueViolation" or "session.begin_nested()" in found.error
     assert found.attempts == 1

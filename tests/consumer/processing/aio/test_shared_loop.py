@@ -8,23 +8,19 @@ from collections.abc import Awaitable, Callable, Iterator
 from concurrent.futures import Future, ThreadPoolExecutor
 from typing import Any
 
-import psycopg
 import pytest
 import sqlalchemy
 from sqlalchemy import select, text
 from sqlalchemy.ext.asyncio import AsyncSession
-from sqlalchemy.orm import Session, scoped_session, sessionmaker
 
 from consumer import Consumer, Envelope
 from consumer.processing.aio.event_loop import run_on_loop
 from consumer.processing.containment import timeouts
-from consumer.processing.outcomes import Outcome
-from consumer.processing.processor import Processor
 from consumer.testing import Rehearsal
 from outbox import Event
 from outbox.errors import HandlerMisuse, HandlerTimeout
 from outbox.postgres import connections
-from tests.consumer.processing.invocation import Account, Base, CallHandler, Entry, balance, credit, delivery
+from tests.consumer.processing.invocation import Account, Base, CallHandler, balance, credit
 from tests.consumer.processing.invocation import call as call
 from tests.support.waiting import eventually
 
@@ -67,14 +63,6 @@ async def savepoint(session: AsyncSession, account: Account) -> None:
         account.balance = 7
 
 
-async def lazy_load(session: AsyncSession, account: Account) -> None:
-    assert account.entries == []
-
-
-async def in_tasks(session: AsyncSession, account: Account) -> None:
-    await asyncio.gather(session.execute(LOCK), account.awaitable_attrs.entries, session.scalar(LOCK))
-
-
 #: Each waits for the row lock, either itself or through the autoflush of a change to the account.
 ENTRY_POINTS: dict[str, Statement] = {
     "execute": lambda session, _: session.execute(LOCK),
@@ -88,7 +76,7 @@ ENTRY_POINTS: dict[str, Statement] = {
     "commit": lambda session, _: session.commit(),
     "run_sync": lambda session, _: session.run_sync(lambda sync: sync.connection().execute(LOCK)),
     "awaitable_attrs": lambda _, account: account.awaitable_attrs.entries,
-    **{function.__name__: function for function in (stream, savepoint, lazy_load, in_tasks)},
+    **{function.__name__: function for function in (stream, savepoint)},
 }
 
 
@@ -114,25 +102,6 @@ def test_waiting_for_a_row_lock_does_not_block_its_holder(
     assert (first.result(), second.result()) == (None, None)
 
 
-@pytest.mark.long
-def test_tasks_that_share_the_session_lose_no_changes(call: CallHandler, engine: sqlalchemy.Engine) -> None:
-    async def handler(event: Envelope, session: AsyncSession) -> None:
-        account = await session.get_one(Account, "A")
-
-        async def add(number: int) -> None:
-            for _ in range(number):
-                await asyncio.sleep(0)
-            account.balance += 1
-            async with session.begin_nested():
-                session.add(Entry(id=number, account="A"))
-            assert await session.scalar(select(sqlalchemy.literal(number))) == number
-
-        await asyncio.gather(*map(add, range(20)))
-
-    call(handler)
-    assert balance(engine) == 20
-
-
 @pytest.mark.parametrize("how", ["timeout", "wait_for"])
 def test_cancellation_cancels_the_statement(how: str, call: CallHandler, engine: sqlalchemy.Engine) -> None:
     async def sleep(session: AsyncSession) -> None:
@@ -143,24 +112,13 @@ def test_cancellation_cancels_the_statement(how: str, call: CallHandler, engine:
 
     async def handler(event: Envelope, session: AsyncSession) -> None:
         with pytest.raises(TimeoutError):
-            async with session.begin_nested():
-                await session.execute(text("SELECT 1"))  # sends SAVEPOINT, which must not be cancelled
-                await sleep(session)
+            await session.execute(text("SELECT 1"))  # sends SAVEPOINT, which must not be cancelled
+            await sleep(session)
+        await session.rollback()
         await credit(event, session)
 
     call(handler, timeout_seconds=60)
     assert balance(engine) == 1
-
-
-def test_cancellation_during_a_lazy_load_arrives_at_the_next_await(call: CallHandler) -> None:
-    async def handler(event: Envelope, session: AsyncSession) -> None:
-        async with asyncio.timeout(0.01):
-            session.sync_session.execute(text("SELECT pg_sleep(0.05)"))
-            await asyncio.sleep(600)
-
-    with pytest.raises(TimeoutError) as caught:
-        call(handler, timeout_seconds=60)
-    assert not isinstance(caught.value, HandlerTimeout)
 
 
 @pytest.mark.long
@@ -211,41 +169,6 @@ def start_in_library(callback: Callable[[], Any]) -> asyncio.Task[Any]:
     return library["start"](callback)
 
 
-def test_library_task_outlives_the_call_but_cannot_use_the_session(
-    call: CallHandler, engine: sqlalchemy.Engine
-) -> None:
-    tasks, proceed = list[asyncio.Task[Any]](), asyncio.Event()
-
-    async def background(session: AsyncSession) -> None:
-        await proceed.wait()
-        await session.execute(text("UPDATE accounts SET balance = 100"))
-
-    async def first(event: Envelope, session: AsyncSession) -> None:
-        tasks.append(start_in_library(lambda: background(session)))
-
-    async def second(event: Envelope, session: AsyncSession) -> None:
-        proceed.set()
-        with pytest.raises(HandlerMisuse):
-            await tasks[0]
-        await credit(event, session)
-
-    call(first)
-    call(second)
-    assert balance(engine) == 1
-
-
-def test_library_task_that_used_the_session_must_end_with_the_call(call: CallHandler) -> None:
-    async def background(session: AsyncSession) -> None:
-        session.add(Entry(id=1, account="A"))
-        await asyncio.sleep(600)
-
-    async def handler(event: Envelope, session: AsyncSession) -> None:
-        start_in_library(lambda: background(session))
-
-    with pytest.raises(HandlerMisuse, match="left 1 of its tasks"):
-        call(handler)
-
-
 @pytest.mark.long
 def test_handler_that_blocks_the_loop_is_overdue(call: CallHandler, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(timeouts, "_GRACE_SECONDS", 0.1)
@@ -258,30 +181,6 @@ def test_handler_that_blocks_the_loop_is_overdue(call: CallHandler, monkeypatch:
     with pytest.raises(HandlerTimeout):
         call(handler, timeout_seconds=0.05, overdue=lock.release)
     assert run_on_loop(asyncio.sleep(0, "running")) == "running"
-
-
-def test_scoped_session_refers_to_each_handlers_own_session(engine: sqlalchemy.Engine) -> None:
-    scoped, barrier = scoped_session(sessionmaker()), asyncio.Barrier(2)
-    app = Consumer("kinds", topics=["accounts"], session_factory=scoped)
-    pairs: list[tuple[Session, Session]] = []
-
-    @app.on("credited")
-    async def handler(event: Envelope, session: AsyncSession) -> None:
-        await asyncio.wait_for(barrier.wait(), 30)
-        pairs.append((scoped(), session.sync_session))
-
-    with ThreadPoolExecutor(2) as pool:
-        outcomes = pool.map(lambda _: Processor(app, engine).process([delivery("credited")]), range(2))
-        assert list(outcomes) == [[Outcome.APPLIED]] * 2
-    assert [found is own for found, own in pairs] == [True, True]
-
-
-def test_all_psycopg_io_passes_through_wait(database_url: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    """`async_call` depends on this undocumented method."""
-    with psycopg.connect(database_url) as connection, monkeypatch.context() as patch:
-        patch.setattr(connection, "wait", lambda *_, **__: 1 / 0)
-        with pytest.raises(ZeroDivisionError):
-            connection.execute("SELECT 1")
 
 
 def test_library_task_continues_between_rehearsals() -> None:

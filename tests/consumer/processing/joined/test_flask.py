@@ -2,12 +2,12 @@
 
 import flask
 import pytest
+from consumer.flask import init_app
 from flask_sqlalchemy import SQLAlchemy
 from sqlalchemy import event, make_url
 from sqlalchemy.exc import IntegrityError
 
 from consumer import Consumer, separate_transaction
-from consumer.flask import init_app
 from outbox.errors import SettingsError
 from tests.consumer.processing.application import error, run
 from tests.support.bank import ADD_NOTE, Note, Wallet

@@ -48,7 +48,7 @@ def test_lost_commit_is_not_repeated_after_another_worker_applies_the_event(
         ours = connections.engine(database_url.replace(f":{port}", f":{proxy.port}"), "ours")
         others = connections.engine(database_url, "others")
         ours.connect().close()
-        proxy.cut_at(b"COMMIT", lambda number: "before" if number == 1 else None)
+        proxy.cut_at(b"COMMIT AND CHAIN", lambda number: "before" if number == 1 else None)
         a, b = Processor(wallet(), ours), Processor(wallet(), others)
 
         def take_over() -> None:

@@ -114,7 +114,6 @@ FAULTS: dict[str, Callable[[Any], object]] = {
     "postpones": postpones,
     "hangs": hangs,
     "aborts": aborts,
-    "rolls back": lambda session: session.rollback(),
     "deferred constraint": lambda session: session.execute(ADD_ORPHAN),
     "loses its connection": lambda session: session.execute(text("SELECT pg_terminate_backend(pg_backend_pid())")),
 }

@@ -22,6 +22,7 @@ from sqlalchemy import text
 from sqlalchemy.orm import Session
 
 from consumer import Consumer, Envelope, Reject, Retry
+from consumer.processing.joined.drivers import Psycopg
 from consumer.processing.outcomes import Outcome
 from consumer.processing.processor import Processor
 from consumer.settings import ConsumerSettings
@@ -404,18 +405,18 @@ def test_lost_commit_reply_during_a_retry(
     handler.error = None
     database.let_go()
     leased, _ = processor.gateway.lease(60, 10)
-    from sqlalchemy.engine.default import DefaultDialect
+    send = Psycopg.send
+    lost = []
 
-    commit, lost = DefaultDialect.do_commit, []
-
-    def commits_and_is_lost(self: Any, connection: Any) -> None:
-        commit(self, connection)
-        if not lost:
-            lost.append(connection)
-            connection.driver_connection.close()
+    def commits_and_is_lost(driver, *statements):
+        rows = send(driver, *statements)
+        if not lost and any(each.startswith("COMMIT") for each in statements):
+            lost.append(driver)
+            driver.native.close()
             raise psycopg.OperationalError("gone")
+        return rows
 
-    monkeypatch.setattr(DefaultDialect, "do_commit", commits_and_is_lost)
+    monkeypatch.setattr(Psycopg, "send", commits_and_is_lost)
     assert processor.process(leased) == [APPLIED, APPLIED]
     assert lost
     assert (database.effects, database.waiting, database.processed) == (2, {}, {"applied": 2})

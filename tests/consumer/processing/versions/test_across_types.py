@@ -1,6 +1,8 @@
 """One version per key across event types."""
 
+import contextvars
 import itertools
+from functools import partial
 
 import pytest
 
@@ -63,7 +65,8 @@ def test_handlers_of_different_types_exclude_each_other(catalog, engine, form):
     update = change(1)
     outcomes = []
     deleting = Consumer("ledger", topics=[TOPIC])
-    deleting.on("deleted", **SHARED)(lambda event: outcomes.extend(other_worker.process([update])))
+    meanwhile = partial(contextvars.Context().run, other_worker.process, [update])  # outside the handler's context
+    deleting.on("deleted", **SHARED)(lambda event: outcomes.extend(meanwhile()))
     Processor(deleting, engine).process([change(2, "deleted")])
     assert outcomes + other_worker.process([update]) == ["held", "stale"]
 
