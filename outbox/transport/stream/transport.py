@@ -21,6 +21,7 @@ from operator import attrgetter
 from typing import Any
 
 from outbox.errors import GroupLost, TransportError
+from outbox.scheduler import Pace
 from outbox.transport.naming import is_replay_stream, topic_of
 from outbox.transport.protocol import PendingEntry
 from outbox.transport.redis.owners import owner_call, set_owners
@@ -60,6 +61,11 @@ class StreamTransport(RelayedTransport):
     @cached_property
     def publication_times(self) -> PublicationTimes:
         return PublicationTimes(self._script)
+
+    @cached_property
+    def _read_pace(self) -> Pace:
+        """Rests while the reads are empty."""
+        return Pace()
 
     def close(self) -> None:
         for (group, consumer), replies in self._servers.unread().items():
@@ -139,10 +145,13 @@ class StreamTransport(RelayedTransport):
 
         keys = [self._key(stream) for stream in streams]
         found = None
-        if block and self._servers.reads_together:
+        # Screening costs a command per stream, and saves a round trip only if the read finds entries.
+        if block and self._servers.reads_together and not self._read_pace.is_resting:
             found = self._read_and_screen(streams, command(keys))
         if found is None:
             found = self._read_deliveries(self._servers.read((group, consumer), keys, command, block_seconds))
+        if found:
+            self._read_pace.wake()
         return found
 
     def _read_and_screen(self, streams: Sequence[str], read: Command) -> list[Delivery] | None:

@@ -16,6 +16,7 @@ from outbox.diagnostics.judge.problems import problems
 from outbox.errors import OutboxRefused
 from outbox.operations import admin
 from outbox.settings import RelaySettings
+from outbox.scheduler import QUIET_SECONDS
 from outbox.transport import Router
 from outbox.transport.redis.servers import Server
 from outbox.transport.stream import StreamTransport
@@ -161,6 +162,18 @@ def test_outbox_that_takes_a_running_workers_stream_is_refused_until_it_is_adopt
     admin.new_epoch(producer.settings())
     loop_clock.advance(60)
     refusal(worker)  # the old outbox is no longer accepted
+
+
+def test_resting_worker_refuses_a_new_owner_before_its_periodic_check(shards):
+    producer = feed(shards)
+    worker = shards.worker()
+    worker.run_once()
+    loop_clock.advance(QUIET_SECONDS + 1)
+    worker.run_once()
+    producer.stop()
+    take_over(shards)
+    refusal(worker)
+    assert shards.own.effects() == sorted(shards.ids)
 
 
 def test_worker_that_misses_a_loss_of_data_refuses_the_new_owner(shards):

@@ -129,13 +129,16 @@ def rest(counted, seconds):
 
 
 @pytest.mark.long
-def test_event_after_a_pause_costs_no_more(counted):
+def test_only_the_first_event_after_a_rest_takes_a_second_redis_round_trip(counted):
     usual = counted.cost_of(1)
+    screened_separately = usual | {"Redis round trips": 2, "xrange": 1}
+    del screened_separately["exists"]
     for seconds in (11, 35):
         rest(counted, seconds)
         cost = counted.cost_of(1)
         assert "pg_constraint" not in counted.protocol
-        assert cost == usual
+        assert cost == screened_separately
+        assert "exists" in counted.cost_of(1)
 
 
 @pytest.mark.long
@@ -192,15 +195,17 @@ def test_backlog_takes_two_round_trips_per_event(counted):
 
 
 @pytest.mark.long
-def test_idle_read_is_a_single_round_trip(counted):
+def test_resting_read_is_a_single_command(counted):
     loop_clock.advance(QUIET_SECONDS + 1)
     for _ in range(3):  # the periodic checks
         counted.cost_of(0)
-    assert counted.cost_of(0) == {"Redis round trips": 1, "xreadgroup": 1, "exists": 1, "hmget": 1}
+    assert counted.cost_of(0) == {"Redis round trips": 1, "xreadgroup": 1}
 
 
 @pytest.mark.long
-def test_read_of_a_lone_event_finds_that_it_is_listed_as_lost(counted):
+@pytest.mark.parametrize("pause_seconds", [0, 11])
+def test_read_of_a_lone_event_finds_that_it_is_listed_as_lost(counted, pause_seconds):
+    rest(counted, pause_seconds)
     fields = delivery("note", "lost", version=100).fields
     receipt = counted.redis.xadd("{bank}", fields)
     published_ms = int(receipt.partition(b"-")[0])
