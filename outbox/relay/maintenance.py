@@ -116,7 +116,7 @@ class OutboxMaintenance:
 
     def _apply_retention(self, awaiting_backfill: set[str]) -> None:
         """Remove the expired events of each topic that no consumer or backfill still needs."""
-        self.retention_timer.reset(_RETENTION_SECONDS)
+        self.retention_timer.reset(self._context.pace.delay(_RETENTION_SECONDS))  # shares a read of the pending gaps
         settled = {name: 0 if name in awaiting_backfill else stream.settled for name, stream in self._streams.items()}
         for name in set(self._streams.paused_unread()) - awaiting_backfill:
             if marker := self._streams[name].marker:

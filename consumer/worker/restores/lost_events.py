@@ -120,11 +120,10 @@ class LostEventTracker:
         """Delete the listed entries that are older than the ledger's retention."""
         if self._lists is None:
             return
-        for name in self._subscription.published:
-            try:
-                self._lists.trim(name, self._oldest_receipt())
-            except TransportError as error:
-                _log.debug("cannot trim the lost events of stream %s: %s", name, error)
+        try:
+            self._lists.trim(self._subscription.published, self._oldest_receipt())
+        except TransportError as error:
+            _log.debug("cannot trim the lists of lost events: %s", error)
 
     def _oldest_receipt(self) -> str:
         return f"{max(0, round((time.time() - self._retention_seconds) * 1000))}-0"

@@ -140,6 +140,7 @@ class BackfillChannel:
 
     def take(self, field: str, stream: str) -> bool:
         """Delete a request. Return False if another relay was first."""
+        self._requests.expect_absence()
         return bool(self._run(b"HDEL", self._requests_key(stream), field))
 
     def reply(self, consumer: str, stream: str, reply: BackfillReply) -> None:

@@ -1,7 +1,6 @@
--- Read or write a consumer group's checkpoints. 'read' and 'rest' accept the keys of several streams.
--- See checkpoints.py.
+-- Read or write a consumer group's checkpoints in one or more streams. See checkpoints.py.
 --
--- KEYS     hash   {stream}:checkpoints:GROUP
+-- KEYS     hashes {stream}:checkpoints:GROUP
 --            (writer UUID)  seq:joined:seen, with times in Unix milliseconds by this server's clock
 --            verified       run_id of the server on which a worker last compared the hash with its database
 --            changed        when a worker last joined, acknowledged, ran a slow handler, left or was refused
@@ -46,16 +45,36 @@ if ARGV[1] == 'rest' then
   return all_quiet
 end
 
-local last_changed, seq, joined = read_writer(KEYS[1])
-if ARGV[1] ~= 'save' then
-  if seq then call('HSET', KEYS[1], ARGV[2], seq .. ':' .. joined .. ':' .. (ARGV[1] == 'leave' and '0' or now)) end
-  return (seq or last_changed) and call('HSET', KEYS[1], 'changed', now)
+local function touch(key, seen)
+  local last_changed, seq, joined = read_writer(key)
+  if seq then
+    call('HSET', key, ARGV[2], seq .. ':' .. joined .. ':' .. seen, 'changed', now)
+  elseif last_changed then
+    call('HSET', key, 'changed', now)
+  end
 end
 
-local changed = joined and ARGV[4] ~= '' and last_changed or now
-call('HSET', KEYS[1], ARGV[2], ARGV[3] .. ':' .. (joined or now) .. ':' .. now, 'changed', changed)
-for i = 5, #ARGV, 2 do
-  if call('HMGET', KEYS[1], ARGV[i])[1] == ARGV[i + 1] then call('HDEL', KEYS[1], ARGV[i]) end
+local function save(key)
+  local last_changed, _, joined = read_writer(key)
+  local checkpoint = ARGV[3] .. ':' .. (joined or now) .. ':' .. now
+  if ARGV[4] == '' then
+    call('HSET', key, ARGV[2], checkpoint, 'changed', now)
+  else
+    local changed = joined and last_changed or now
+    call('HSET', key, ARGV[2], checkpoint, 'changed', changed, 'verified', ARGV[4])
+  end
+  for i = 5, #ARGV, 2 do
+    if call('HMGET', key, ARGV[i])[1] == ARGV[i + 1] then call('HDEL', key, ARGV[i]) end
+  end
 end
-if ARGV[4] ~= '' then call('HSET', KEYS[1], 'verified', ARGV[4]) end
+
+for _, key in ipairs(KEYS) do
+  if ARGV[1] == 'save' then
+    save(key)
+  elseif ARGV[1] == 'leave' then
+    touch(key, '0')
+  else
+    touch(key, now)
+  end
+end
 return 1

@@ -139,7 +139,11 @@ class CheckpointStore:
         keys = [self.key(group, stream) for stream in streams]
         self._servers.run([(key, (b"HSET", key, "start", start_ms)) for key in keys])
 
-    def _write(self, group: str, calls: Mapping[str, Sequence[Any]]) -> dict[str, TransportError]:
+    def _write(self, group: str, calls: Mapping[str, tuple[Any, ...]]) -> dict[str, TransportError]:
+        """Write in one call if all streams have the same arguments. A write can be repeated after a partial failure."""
+        arguments = set(calls.values())
+        if len(arguments) == 1 and self._run_together(_WRITE, group, list(calls), arguments.pop()):
+            return {}
         replies = self._run(_WRITE, group, calls)
         return {stream: reply for stream, reply in replies.items() if isinstance(reply, TransportError)}
 

@@ -20,7 +20,10 @@ class RareKeys:
         self._next_attempt = Timer()
 
     def read(self, calls: Sequence[Call], others: Sequence[Call] = ()) -> list[Any]:
-        """Return the replies of calls that each read their routing key, and then of `others`. See `Servers.run`."""
+        """Return the replies of `calls`, and then of `others`. See `Servers.run`.
+
+        Each of `calls` must address only its routing key, and have no effect if that key is absent.
+        """
         if len(calls) > 1 and self._servers.reads_together and self._next_attempt.is_due():
             count, *replies = self._servers.run([("", (b"EXISTS", *(key for key, _ in calls))), *others])
             if count == 0:
@@ -29,3 +32,7 @@ class RareKeys:
         if not (calls or others):
             return []
         return self._servers.run([*calls, *others])
+
+    def expect_absence(self) -> None:
+        """Make the next read begin with EXISTS. Call after deleting what an earlier one found."""
+        self._next_attempt.trigger()

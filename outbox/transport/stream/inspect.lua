@@ -22,7 +22,7 @@ if not stream_info then return {0, 0, 0, '', {}} end
 local cache = {}  -- cache: groups are often at the same position
 
 local function batch_from(start)  -- label of the first batch at or after `start`, and its remaining entries
-  if stream_info['length'] == 0 then return '', 0 end
+  if stream_info['length'] == 0 or start == '(' .. stream_info['last-generated-id'] then return '', 0 end
   if cache[start] then return unpack(cache[start]) end
   local function found(batch, count)
     cache[start] = {batch, count}
@@ -53,7 +53,7 @@ local function next_id(id)  -- the next ID, or the same ID if it exceeds Lua's p
 end
 
 local groups, names, limit = {}, {}, false
-if ARGV[1] ~= '' then
+if ARGV[1] ~= '' and stream_info['length'] > 0 then
   local now = call('TIME')
   local time = now[1] * 1000 + math.floor(now[2] / 1000)
   limit = string.format('%d-0', math.max(time - ARGV[1], 0))
@@ -88,7 +88,7 @@ end
 for name in pairs(names) do complete = complete and declared[name] end
 
 local trimmed = 0
-if limit and #groups > 0 then
+if limit and #groups > 0 and earlier(stream_info['recorded-first-entry-id'], limit) then
   -- Trim exactly, or the last hundred entries of an idle stream would outlive the ledger rows.
   trimmed = call('XTRIM', KEYS[1], 'MINID', '=', limit)
   if trimmed > 0 then redis.pcall('XTRIM', LATE, 'MINID', '=', limit) end

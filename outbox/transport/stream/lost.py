@@ -90,10 +90,11 @@ class LostEntries:
         found = parse_deliveries(stream, run_command(self._servers, key, (b"XRANGE", key, "-", "+", b"COUNT", 1)))
         return found[0].receipt if found else None
 
-    def trim(self, stream: str, receipt: str) -> None:
-        """Delete the copies whose IDs precede `receipt`."""
-        key = self._list_key(stream)
-        run_command(self._servers, key, (b"XTRIM", key, b"MINID", receipt))
+    def trim(self, streams: Sequence[str], receipt: str) -> None:
+        """Delete the copies whose IDs precede `receipt`. One stream's error does not keep the others untrimmed."""
+        commands = [(key, (b"XTRIM", key, b"MINID", receipt)) for key in map(self._list_key, streams)]
+        for reply in self._lists.read(commands):
+            or_raise(reply)
 
     def _list_key(self, stream: str) -> str:
         return list_key(self._key_of(stream))

@@ -91,7 +91,7 @@ def test_stopped_consumer_prevents_trimming(harness: RelayHarness) -> None:
     added = [command for command in commands if command.startswith("XADD") and harness.key() in command]
     assert len(added) == 400
     assert not any("MAXLEN" in command for command in added)
-    assert any(command.startswith("XTRIM") and harness.key() in command for command in commands)
+    assert any(command.startswith("XINFO GROUPS") and harness.key() in command for command in commands)
     assert harness.length() == 400
     held = {found.name: found for found in status(harness.settings()).streams[0].groups}
     assert (held["mailer"].unacknowledged, held["mailer"].undelivered) == (400, 400)

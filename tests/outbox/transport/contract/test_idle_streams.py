@@ -5,6 +5,7 @@ from __future__ import annotations
 import uuid
 from collections import Counter
 from collections.abc import Callable
+from dataclasses import replace
 from unittest import mock
 
 import pytest
@@ -48,8 +49,27 @@ def test_polls_of_absent_keys_take_one_command_each(server: Server) -> None:
         server.transport.outboxes.listings(NAMES)
         server.transport.backfills.requests(NAMES)
         server.transport.lost_entries.read(dict.fromkeys(NAMES, "0-0"))
+        server.transport.lost_entries.trim(NAMES, "1-0")
 
-    assert commands_of(server, poll) == {"EXISTS": 3}
+    assert commands_of(server, poll) == {"EXISTS": 4}
+
+
+def test_poll_takes_one_command_again_once_the_request_is_taken(server: Server) -> None:
+    channel = server.transport.backfills
+    channel.send(GROUP, "c", BackfillRequest(uuid.uuid4(), "count"))
+    assert channel.requests(NAMES)
+    channel.take(GROUP, "c")
+    assert commands_of(server, lambda: channel.requests(NAMES)) == {"EXISTS": 1}
+
+
+def test_unusable_list_of_lost_events_does_not_keep_the_others_untrimmed(server: Server) -> None:
+    lists = server.transport.lost_entries
+    server.raw.set(f"{server.key('a')}:lost", "text")
+    server.raw.xadd(f"{server.key('c')}:lost", {"data": 1}, id="1-0")
+    server.raw.xadd(f"{server.key('c')}:lost", {"data": 2}, id="2-0")
+    with pytest.raises(WrongKeyType):
+        lists.trim(NAMES, "2-0")
+    assert server.raw.xlen(f"{server.key('c')}:lost") == 1
 
 
 def test_next_poll_finds_a_new_key_and_its_loss(server: Server) -> None:
@@ -95,6 +115,18 @@ def test_checkpoints_of_all_streams_share_a_script_call(server: Server) -> None:
     assert resting == {"EVALSHA": 1, "TIME": 1, "HMGET": 3, "HSET": 3}
     reading = commands_of(server, lambda: store.read(GROUP, NAMES))
     assert reading == {"EVALSHA": 1, "TIME": 1, "INFO": 1, "HGETALL": 3}
+    found = store.read(GROUP, NAMES)
+    kept = {name: replace(stream, checkpoints=[]) for name, stream in found.items()}
+    saving = commands_of(server, lambda: store.save_verified(GROUP, kept, WRITER, 200))
+    assert saving == {"EVALSHA": 1, "TIME": 1, "HMGET": 3, "HSET": 3}
+
+
+def test_unusable_stream_does_not_keep_the_others_without_a_checkpoint(server: Server) -> None:
+    store = server.transport.checkpoints
+    server.raw.set(checkpoints_key(server, "b"), "text")
+    assert list(store.save(GROUP, NAMES, WRITER, 7)) == ["b"]
+    for stream in store.read(GROUP, ["a", "c"]).values():
+        assert [each.seq for each in stream.checkpoints] == [7]
 
 
 @pytest.mark.parametrize("change", ["none", "another worker", "data loss", "wrong type"])
@@ -119,4 +151,4 @@ def test_rest_notices_a_change_in_one_stream_and_stays_active_in_the_others(serv
 def test_inspection_of_an_empty_stream_reads_it_once(server: Server) -> None:
     server.transport.open(GROUP, ["a"])
     counts = commands_of(server, lambda: server.transport.inspect("a", groups=[GROUP], keep_seconds=60))
-    assert counts == {"EVALSHA": 1, "XINFO": 3, "HMGET": 1, "TIME": 1, "XTRIM": 1}
+    assert counts == {"EVALSHA": 1, "XINFO": 3, "HMGET": 1}
