@@ -15,8 +15,8 @@ from outbox.diagnostics import monitoring
 from outbox.diagnostics.judge.problems import problems
 from outbox.errors import OutboxRefused
 from outbox.operations import admin
-from outbox.settings import RelaySettings
 from outbox.scheduler import QUIET_SECONDS
+from outbox.settings import RelaySettings
 from outbox.transport import Router
 from outbox.transport.redis.servers import Server
 from outbox.transport.stream import StreamTransport
