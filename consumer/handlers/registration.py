@@ -64,7 +64,14 @@ def handler_decorator(
             timeout_seconds=timeout_seconds,
             payload=payload,
         )
-        consumer.handler_table.add(type, handler, consumer.session_config, consumer.wrapper, transaction=transaction)
+        consumer.handler_table.add(
+            type,
+            handler,
+            consumer.session_config,
+            consumer.wrapper,
+            transaction=transaction,
+            has_database=consumer.database is not None,
+        )
         return function
 
     return register

@@ -233,10 +233,12 @@ class Consumer(Definition):
 
         Args:
             transaction: Whether the handler runs in a transaction. Without one it holds no connection, and takes effect
-                at least once. By default it has one if it takes a session, and none if it takes only the job.
+                at least once. By default it has one if it takes a session. A handler that takes only the job must state
+                it if the consumer has ``database``, and otherwise has none.
 
         Raises:
-            SettingsError: As for `on`, the consumer reads topics, or the handler takes a session without a transaction.
+            SettingsError: As for `on`, the consumer reads topics, the handler takes a session without a transaction, or
+                `transaction` is required and missing.
         """
         return job_decorator(self, type, retry=retry, timeout_seconds=timeout_seconds, raw=raw, transaction=transaction)
 

@@ -29,6 +29,12 @@ CATCH_ALL = "*"
 _similar_type = lru_cache(maxsize=256)(closest_name)
 #: As in ``order.placed.v2``. It affects only advice.
 _VERSION_SUFFIX = re.compile(r"[._-]v\d+$")
+#: Neither default is safe: one repeats a job's commits, and the other undoes its record of the mail that it has sent.
+_STATE_TRANSACTION = (
+    "takes only the job, and the consumer has a database, so job(…) must state whether it runs in a transaction. Pass "
+    "transaction=True to commit its writes once, when it returns, or transaction=False to make each commit permanent "
+    "at once, although a retry then repeats it"
+)
 
 
 @dataclass(frozen=True, slots=True)
@@ -112,11 +118,13 @@ class HandlerTable:
         wrapper: Wrapper | None,
         *,
         transaction: bool | None,
+        has_database: bool = False,
     ) -> None:
         """Store a handler, completed with the options that its function's signature determines.
 
         Args:
             transaction: Whether it runs in a transaction. If None, it does if it takes a session.
+            has_database: The consumer has ``database``, so a function without a session must state `transaction`.
 
         Raises:
             SettingsError: The type is already handled or ignored, or the signature is invalid.
@@ -135,6 +143,8 @@ class HandlerTable:
                 raise SettingsError("takes a session, but has transaction=False: take only the job")
             if handler.raw and not has_session:
                 raise SettingsError("takes only the event or job, so raw=True has no effect: take a connection too")
+            if has_database and transaction is None and not has_session:
+                raise SettingsError(_STATE_TRANSACTION)
             asynchronous = is_asynchronous(function, handler.raw, transactional)
             order_problem = check_parameter_order(function, ["event"], has_session=has_session)
             payload = handler.payload or payload_of(function, handler.batch, has_session, declaration)

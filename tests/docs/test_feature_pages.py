@@ -137,7 +137,7 @@ def test_only_the_plain_job_keeps_its_row(factory: sessionmaker[Session], outbox
         raise ConnectionError
 
     billing = Consumer("billing", queues=["billing"], database=factory)
-    billing.job("plain_job")(add_fee_and_fail)
+    billing.job("plain_job", transaction=False)(add_fee_and_fail)
     billing.job("job_in_transaction", transaction=True)(add_fee_and_fail)
     with factory.begin() as session:
         record(session, *(Job(queue="billing", type=type, payload={}) for type in billing.types))
@@ -168,7 +168,7 @@ def test_comparison_says_which_forms_roll_back(
     jobs.task(type="task")(lambda: write_and_fail("task"))
     jobs.task(type="direct_task", transaction=False)(lambda: write_and_fail("direct_task"))
     jobs.job("job")(lambda job, session: write_and_fail("job", session))
-    jobs.job("direct_job")(lambda job: write_and_fail("direct_job"))
+    jobs.job("direct_job", transaction=False)(lambda job: write_and_fail("direct_job"))
     jobs.periodic(type="periodic", cron="0 0 * * *")(lambda job: write_and_fail("periodic"))
     with factory.begin() as session:
         record(session, *(Event(topic="events", type=type, payload={}) for type in events.types))
