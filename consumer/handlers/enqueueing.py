@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import os
 import sys
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from contextvars import ContextVar
 from datetime import datetime, timedelta
@@ -32,6 +32,8 @@ if TYPE_CHECKING:
 
 #: The job of the task that is running in this context.
 running_job: ContextVar[Envelope | None] = ContextVar("current_job", default=None)
+#: Functions that tell whether the running handler's commits on a Django connection are checked. A worker adds its own.
+guards: list[Callable[[Any], bool]] = []
 
 
 def job_fields(
@@ -71,12 +73,17 @@ def _expiry(expires: datetime | timedelta, run_at: datetime | None) -> datetime:
 def record(session: Any, consumer: str, job: Job, *, is_delay: bool = False) -> None:
     """Record a call, with its row in ``consumer_unique_calls`` if it is unique."""
     transaction: AbstractContextManager[object] = nullcontext()
-    if drivers.interceptors and hasattr(session, "in_atomic_block") and session.get_autocommit():
+    if hasattr(session, "in_atomic_block") and _is_observed(session) and session.get_autocommit():
         from django.db.transaction import atomic
 
-        transaction = atomic(session.alias)  # `outbox.testing.capture` follows Django through its atomic blocks
+        transaction = atomic(session.alias)
     with _writer(consumer, job, is_delay) as writer, transaction:
         writer.record(session, job)
+
+
+def _is_observed(django: Any) -> bool:
+    """The writer bypasses Django's cursors, so `outbox.testing.capture` and `guards` see it only in an atomic block."""
+    return bool(drivers.interceptors) or any(guard(django) for guard in guards)
 
 
 async def record_async(session: AsyncCaller, consumer: str, job: Job) -> None:

@@ -17,6 +17,22 @@ CATALOG_REFRESH_SECONDS = 8.0
 COUNT_TRANSACTION_IDS = (
     "SELECT count(*) FROM pg_catalog.pg_locks WHERE locktype = 'transactionid' AND pid = pg_catalog.pg_backend_pid()"
 )
+HAS_TRANSACTION_ID = "SELECT pg_catalog.pg_current_xact_id_if_assigned() IS NOT NULL"
+#: What a transaction that has an ID has written. A row lock, a sequence or a temporary table also gives it one, but
+#: only a write leaves one of these locks: that of a statement that changes rows, or that of a relation which it has
+#: created, changed or dropped. A dropped relation may have been temporary, if the session has had such tables.
+WRITTEN_TABLES = """
+    SELECT DISTINCT coalesce(relname::text, 'a dropped table')
+    FROM pg_catalog.pg_locks LEFT JOIN pg_catalog.pg_class c ON c.oid = relation
+    WHERE pid = pg_catalog.pg_backend_pid() AND locktype = 'relation' AND CASE
+        WHEN c.oid IS NULL THEN mode = 'AccessExclusiveLock' AND pg_catalog.pg_my_temp_schema() = 0
+        WHEN relpersistence = 't' THEN false
+        WHEN mode = 'RowExclusiveLock' THEN relkind IN ('r', 'p')
+            AND (relnamespace <> 'pg_catalog'::regnamespace OR relname = 'pg_largeobject')
+        ELSE mode = 'AccessExclusiveLock' AND relkind <> 't' AND pg_catalog.age(c.xmin) <= 0
+    END
+    ORDER BY 1
+"""
 #: Gives the transaction and all open savepoints an ID, without a privilege or a lasting effect.
 ASSIGN_TRANSACTION_IDS = (
     "SAVEPOINT consumer_ids",

@@ -18,6 +18,8 @@ _INHERITED = ("transaction_isolation", "search_path", "TimeZone", "statement_tim
 _MAX_TIMEOUT_SECONDS = 2_000_000
 #: Identifies the running server and the database.
 _IDENTITY = "extract(epoch FROM pg_postmaster_start_time()) || ' ' || current_database()"
+#: The same as a query. It returns no row on a standby, which cannot write, and keeps its identity when it is promoted.
+IDENTIFY_PRIMARY = f"SELECT {_IDENTITY} WHERE NOT pg_is_in_recovery()"
 #: Identifies the open transaction without assigning it an ID. Unlike a local setting, it survives RESET ALL.
 IDENTIFY_TRANSACTION = "SELECT pg_backend_pid() || ' ' || extract(epoch FROM transaction_timestamp())"
 
@@ -104,10 +106,3 @@ def current_schema(connection: Connection) -> str | None:
     """Return the schema that the connection's search path selects, if any."""
     [(name,)] = execute(connection, CURRENT_SCHEMA)
     return cast("str | None", name)
-
-
-def database_identity(cursor: Any) -> str:
-    """Return the first value of `identify` from any driver's DB-API cursor, and close the cursor."""
-    with closing(cursor):
-        cursor.execute(f"SELECT {_IDENTITY}")
-        return str(cursor.fetchone()[0])

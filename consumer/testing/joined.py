@@ -67,7 +67,7 @@ class DatabaseTransactions(SessionTransactions):
             return copy_invocation(handler.copy, self._ledger.versions, query, is_postgresql=driver.is_postgresql)
         interceptors.append(self)
         self._call_context.callback(interceptors.remove, self)
-        return JoinedInvocation(handler, self._database, self._loan, None)
+        return JoinedInvocation(handler, self._database, self._loan)
 
     def commit(self, *_: object, **__: object) -> None:
         if (driver := self._driver) and self._loan:

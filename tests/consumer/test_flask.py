@@ -11,11 +11,10 @@ from contextlib import nullcontext
 import pytest
 from flask import Flask, current_app, g, has_app_context
 from flask_sqlalchemy import SQLAlchemy
-from sqlalchemy import NullPool, event, text
+from sqlalchemy import NullPool, event
 
 from consumer import Consumer, Execute, Reject
 from consumer.flask import init_app
-from consumer.processing.calls import other_connections
 from consumer.processing.processor import Processor
 from consumer.testing import Rehearsal
 from outbox import Event, Job, SettingsError, record
@@ -329,43 +328,3 @@ def test_misconfiguration_is_rejected():
         init_app(consumer, create_app(None))
     with pytest.raises(SettingsError, match="database=db"):
         Consumer("bank", topics=["bank"], session_factory=db.session)
-
-
-UNCOMMITTED = [
-    lambda: db.session.add(Note(body="lost")),
-    lambda: (db.session.add(Note(body="lost")), db.session.flush()),
-    lambda: setattr(db.get_or_404(Wallet, 1), "balance", 5),
-    lambda: db.session.delete(db.get_or_404(Wallet, 1)),
-    lambda: db.session.execute(text("UPDATE wallets SET balance = 5")),
-    lambda: record(db.session, Event(**EVENT)),
-]
-
-
-@pytest.mark.long
-@pytest.mark.parametrize("pushed", ["in the handler", "at import"])
-def test_without_the_integration_uncommitted_work_fails_the_event(bank, app, pushed, caplog, monkeypatch):
-    monkeypatch.setattr(other_connections, "_reported", set())
-
-    def handler(work):
-        def handle(event, session):
-            if pushed == "at import":
-                work()
-                return
-            with app.app_context():
-                work()
-
-        return handle
-
-    harmless = [lambda: Wallet.query.all(), lambda: (UNCOMMITTED[1](), db.session.rollback()), lambda: add_note("kept")]
-    context = app.app_context()
-    if pushed == "at import":
-        context.push()
-    try:
-        outcomes = bank.run(*map(handler, UNCOMMITTED + harmless))
-    finally:
-        if pushed == "at import":
-            context.pop()
-    assert outcomes == ["retry"] * len(UNCOMMITTED) + ["applied"] * len(harmless)
-    assert (bank.failures, bank.notes) == ([("HandlerMisuse", 1)] * len(UNCOMMITTED), ["kept"])
-    [warning] = [each.getMessage() for each in caplog.records if getattr(each, "action", "") == "separate_commit"]
-    assert "Consumer(database=" in warning

@@ -1,6 +1,6 @@
 """What surrounds a call of the application's code, in both engines.
 
-* `wrapper`: the context and the result of a call. `other_connections`: reports its writes outside the transaction.
+* `wrapper`: the context and the result of a call.
 * `direct_jobs`, `without_transaction`: jobs whose handler takes no session.
 * `lifespan`: the consumer's startup and shutdown code.
 * `statistics`: counts and durations of all handler calls, by registered type.

@@ -21,6 +21,7 @@ The view is a DB-API connection, below both ORMs, so their sessions and atomic b
 * `turns`: orders the transactions of a handler's tasks and threads.
 * `leftovers`: decides whether a task or thread that has outlived its handler may use the database.
 * `replies`: the command tags and transaction status that each driver has received.
+* `other_connections`: refuses a handler's write to the event's database outside its transaction.
 * `separate`: `separate_transaction`.
 * `watches`: lets the watchdog observe each driver's connection.
 """

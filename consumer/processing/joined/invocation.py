@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable, Sequence
-from contextlib import nullcontext
 from functools import partial
 from typing import Any, TypeVar
 
@@ -14,7 +13,6 @@ import sqlalchemy
 from consumer.handlers import Execute, Registered
 from consumer.processing.aio.event_loop import run_on_loop
 from consumer.processing.aio.tasks import OwningCall
-from consumer.processing.calls.other_connections import OtherConnections
 from consumer.processing.calls.wrapper import (
     Contained,
     Wrapped,
@@ -30,7 +28,7 @@ from consumer.processing.joined.connection import LentConnection
 from consumer.processing.joined.database import Database, current_scope
 from consumer.processing.joined.greenlets import outside_loop
 from consumer.processing.joined.leftovers import Attempt, current_attempt
-from consumer.processing.joined.loan import Hook, Loan, current_loan, is_separate
+from consumer.processing.joined.loan import Hook, Loan, current_loan
 from consumer.processing.outcomes import JobResult
 from outbox.envelope import Envelope
 from outbox.errors import HandlerMisuse, Reject
@@ -40,15 +38,10 @@ _NO_SAVEPOINT = "3B001"
 
 
 class JoinedInvocation:
-    """Calls a handler once, and lends it the connection of `loan`.
+    """Calls a handler once, and lends it the connection of `loan`."""
 
-    Args:
-        engine: The consumer's own engine, with which writes that bypass the application's database are recognized.
-    """
-
-    def __init__(self, handler: Registered, database: Database, loan: Loan, engine: sqlalchemy.Engine | None) -> None:
+    def __init__(self, handler: Registered, database: Database, loan: Loan) -> None:
         self._handler = handler
-        self._engine = engine
         self.loan = loan
         self._scope = database.lend(loan)
         self._attempt = Attempt(self._scope)
@@ -110,12 +103,9 @@ class JoinedInvocation:
         current_scope.set(scope)
         current_loan.set(self.loan)
         argument = list(events) if handler.batch else events[0]
-        others = self._engine and OtherConnections(
-            handler.function, events[0].type, self._engine, _is_expected, joined=True
-        )
         # The outer `Contained` covers the application's teardown functions. The inner ones end a child that the handler
         # has forked, before the scope's exit would use the parent's connection.
-        with Contained(keyboard_interrupt=self.loan.driver.is_async), others or nullcontext(), self._attempt, scope:
+        with Contained(keyboard_interrupt=self.loan.driver.is_async), self._attempt, scope:
             session = None
             if handler.around or (handler.takes_session and not handler.raw):
                 session = scope.open_session(handler.session)
@@ -223,7 +213,3 @@ class _JoinedCall(OwningCall):
         if self._canceller:
             with self._loan.driver.lock:  # the statement has ended
                 self._canceller.stop()
-
-
-def _is_expected(connection: sqlalchemy.Connection) -> bool:
-    return is_separate.get() or isinstance(connection.connection.dbapi_connection, LentConnection)

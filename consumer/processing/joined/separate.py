@@ -4,11 +4,12 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from contextlib import contextmanager
+from contextvars import ContextVar
 
-from consumer.processing.calls import other_connections
 from consumer.processing.failures import errors
 from consumer.processing.joined import database, leftovers
 from consumer.processing.joined.loan import is_separate
+from consumer.processing.joined.other_connections import is_intended
 from outbox import clock
 from outbox.errors import HandlerMisuse
 
@@ -19,27 +20,28 @@ def separate_transaction() -> Iterator[None]:
 
     Use it for rows that must survive a failure, such as an audit log. A retry repeats its writes, and it does not see
     the handler's. It also applies to a scoped session, Flask's ``db.session`` and Django's ORM. It does nothing
-    outside a handler's transaction, and in a `Rehearsal` on SQLite or inside a test's transaction.
+    outside a handler's transaction, and in a `Rehearsal` on SQLite. Inside a test's transaction, the sessions of
+    ``database`` stay in that transaction.
 
+    Only within the block can a handler commit a write to the event's database through another engine or Django alias.
     After a failed attempt, a task or thread that has its context can use the database only within this block.
 
     Raises:
-        HandlerMisuse: The consumer has no ``database``, or the block waited for a lock for 5 seconds.
+        HandlerMisuse: The block waited for a lock for 5 seconds.
     """
     scope = database.active_scope()
     if scope is None and leftovers.current_attempt.get():  # a leftover's connections are already its own
-        with _marked_separate():
+        with _marked(is_separate):
             yield
         return
-    if scope is None and other_connections.is_in_handler():
-        raise HandlerMisuse("separate_transaction() requires Consumer(database=…)")
     # A test's transaction and SQLite have no second connection that could commit meanwhile, and be cleaned up.
     if scope is None or is_separate.get() or scope.loan.driver.is_in_test or not scope.loan.driver.is_postgresql:
-        yield
+        with _marked(is_intended):
+            yield
         return
     started = clock.monotonic()
     try:
-        with _marked_separate(), scope.separate():
+        with _marked(is_intended), _marked(is_separate), scope.separate():
             yield
     except Exception as error:
         has_waited = clock.monotonic() - started >= database.SEPARATE_LOCK_SECONDS
@@ -52,9 +54,9 @@ def separate_transaction() -> Iterator[None]:
 
 
 @contextmanager
-def _marked_separate() -> Iterator[None]:
-    token = is_separate.set(True)
+def _marked(flag: ContextVar[bool]) -> Iterator[None]:
+    token = flag.set(True)
     try:
         yield
     finally:
-        is_separate.reset(token)
+        flag.reset(token)

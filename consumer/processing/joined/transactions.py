@@ -28,6 +28,7 @@ from consumer.ledger.statements import PAYLOAD, ApplicationConnection, with_boun
 from consumer.processing.bookkeeping import LockWait
 from consumer.processing.failures import errors
 from consumer.processing.gateway import Gateway, in_autocommit
+from consumer.processing.joined.adapters.sqlalchemy_engine import guard_django
 from consumer.processing.joined.database import Database
 from consumer.processing.joined.drivers import Driver
 from consumer.processing.joined.greenlets import outside_loop, repeat_on_loop
@@ -167,6 +168,7 @@ class JoinedTransactions(Transactions):
         """Take a connection unless one is checked out, and use it for a transaction."""
         if self._driver is None:
             self.is_reused = False
+            guard_django()  # the application may have set it up late, as in its lifespan
             database = self._database()
             try:
                 self._driver = database.check_out()
@@ -201,7 +203,7 @@ class JoinedTransactions(Transactions):
             self._first_savepoints += 1
         driver.is_reused = True
         loan = Loan(driver, catalog, depth=self._first_savepoints, schema=self._ledger.schema)
-        self._invocation = JoinedInvocation(handler, self._database(), loan, self._gateway.engine)
+        self._invocation = JoinedInvocation(handler, self._database(), loan)
         return self._invocation
 
     def trial_invocation(self, handler: Registered) -> JoinedInvocation:
@@ -209,7 +211,7 @@ class JoinedTransactions(Transactions):
         assert self._driver is not None
         self._call(self._driver.send, FIRST_SAVEPOINT)
         loan = Loan(self._driver, Catalog(), depth=1, schema=self._ledger.schema)
-        return JoinedInvocation(handler, self._database(), loan, engine=None)
+        return JoinedInvocation(handler, self._database(), loan)
 
     def repeat(self, run_next: Callable[[], bool]) -> None:
         """With an async driver, run the units on the event loop, which saves the switches between threads."""

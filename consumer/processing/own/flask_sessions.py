@@ -16,7 +16,6 @@ from typing import Any
 from sqlalchemy import Connection, Engine
 from sqlalchemy.orm import Session
 
-from consumer.processing.calls.other_connections import has_unflushed_work
 from consumer.processing.own.sessions import HandlerSession
 from outbox.errors import HandlerMisuse
 
@@ -84,3 +83,7 @@ def _on_push(app: Any, **_: object) -> None:
     check = _current.get()
     if check and check.is_running:
         check.watch(app)
+
+
+def has_unflushed_work(session: Session) -> bool:
+    return bool(session.new or session.deleted or any(map(session.is_modified, session.dirty)))

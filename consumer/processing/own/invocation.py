@@ -14,7 +14,6 @@ import sqlalchemy
 
 from consumer.handlers import Execute, Registered
 from consumer.processing.aio.event_loop import run_on_loop
-from consumer.processing.calls.other_connections import OtherConnections
 from consumer.processing.calls.without_transaction import call_without_transaction, call_without_transaction_async
 from consumer.processing.calls.wrapper import (
     Contained,
@@ -98,11 +97,9 @@ class OwnInvocation:
                 return run_on_loop(call_without_transaction_async(handler, events[0], self._overdue))
             return call_without_transaction(handler, events[0], self._overdue)
         argument = list(events) if handler.batch else events[0]
-        own = self._connection
         scoped = handler.session.scoped
-        others = OtherConnections(handler.function, events[0].type, own.engine, lambda connection: connection is own)
-        lost_work = refuse_lost_work(others.uncommitted)
-        with self._guard or nullcontext(), Contained(), self._django or nullcontext(), others, lost_work:
+        lost_work = refuse_lost_work(set())
+        with self._guard or nullcontext(), Contained(), self._django or nullcontext(), lost_work:
             if scoped or handler.around or not handler.raw:
                 self._session = sessions.open_session(handler.session, self._connection)
             with sessions.ScopedBinding(scoped, self._session) if scoped and self._session else nullcontext():

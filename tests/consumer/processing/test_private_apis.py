@@ -11,7 +11,6 @@ import sqlalchemy
 from django.db.backends.postgresql.base import DatabaseWrapper
 from django.db.transaction import Atomic
 from sqlalchemy.event.attr import _ListenerCollection
-from sqlalchemy.event.registry import _EventKey
 from sqlalchemy.orm import Session, scoped_session, sessionmaker
 
 from consumer.processing.aio.event_loop import has_ready_callbacks
@@ -66,21 +65,6 @@ def test_sqlalchemy_listener_collection_used_by_sessions() -> None:
     assert type(listeners) is _ListenerCollection
     assert session.dispatch.after_commit is listeners
     assert list(listeners) == [listener]
-
-
-def test_sqlalchemy_event_key_used_by_other_connections() -> None:
-    calls: list[sqlalchemy.Connection] = []
-
-    def listener(connection: sqlalchemy.Connection) -> None:
-        calls.append(connection)
-
-    engine = sqlalchemy.create_engine("sqlite://", poolclass=sqlalchemy.NullPool)
-    with engine.execution_options(logging_token="a").begin() as connection:
-        key = _EventKey(connection, "commit", listener, connection)
-        assert not key.contains()
-        key.listen()
-        assert key.contains()
-    assert calls == [connection]
 
 
 def test_django_run_on_commit_used_by_django_orm() -> None:

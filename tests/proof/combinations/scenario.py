@@ -61,8 +61,6 @@ _JUSTIFIED = {
     # or at the maintenance of the recorded table.
     "token": {"description_failed", "renewal_suspended", "snapshot_failed", "resync_stalled"},
 }
-#: The stacks whose log handler has an engine of its own.
-_WITH_LOG_ENGINE = ("asyncpg", "own_sync", "own_async")
 
 
 def run(case: Case, servers: Servers, folder: Path) -> list[str]:
@@ -254,8 +252,6 @@ class _Scenario:
 
     def false_warnings(self) -> list[str]:
         justified = {f"action={action}" for value in self._case for action in _JUSTIFIED.get(value, ())}
-        if self._case.addon == "logs" and self._case.code in _WITH_LOG_ENGINE:
-            justified.add("action=separate_commit")
         loses_connections = self._case.login == "token" or self._case.disturbance == "hang"
         records = false_warnings((self._folder / "log").read_text(), ["PostgreSQL"] * loses_connections)
         if loses_connections:

@@ -11,6 +11,7 @@ import os
 import re
 from collections.abc import Awaitable, Callable, Iterator
 from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
+from contextvars import ContextVar
 from functools import cache, partial
 from typing import Any
 
@@ -18,13 +19,11 @@ import psycopg
 from django.core.exceptions import ImproperlyConfigured
 from django.db import Error, connections, transaction
 from django.db.backends.base.base import BaseDatabaseWrapper
-from django.db.backends.signals import connection_created
 from django.utils.connection import ConnectionDoesNotExist
 from psycopg.conninfo import conninfo_to_dict, make_conninfo
 
 from consumer.handlers.session_config import SessionConfig
 from consumer.processing.aio.event_loop import is_on_loop
-from consumer.processing.calls.other_connections import report_separate_commit
 from consumer.processing.django_support.atomic import OuterBlocks, is_atomic_wrapped, replaced_attributes
 from consumer.processing.django_support.requests import RequestCycle, run_with_connections
 from consumer.processing.django_support.thread import serve_async_orm
@@ -35,16 +34,17 @@ from consumer.processing.joined.cursor import LentCursor
 from consumer.processing.joined.database import Database, Scope
 from consumer.processing.joined.drivers import DRIVERS, Driver, Sqlite
 from consumer.processing.joined.hook_state import AttributeHistory
-from consumer.processing.joined.loan import Hook, Loan, is_separate
-from consumer.processing.sql.text import Effect, parse
+from consumer.processing.joined.loan import Hook, Loan
+from consumer.processing.sql.text import parse
 from outbox.envelope import Envelope
-from outbox.errors import HandlerMisuse, SettingsError
+from outbox.errors import SettingsError
 from outbox.postgres.connections import connect
 from outbox.settings import address_from_environment, database_address
 from outbox.settings.credentials import ConnectionUrl, CredentialSource, source_of
 from outbox.settings.values import clean
 
 _LIBPQ_OPTIONS = frozenset(option.keyword.decode() for option in psycopg.pq.Conninfo.parse(b""))
+_is_separate_on_loop: ContextVar[bool] = ContextVar("is_separate_on_loop", default=False)
 
 
 class DjangoDatabase(Database):
@@ -215,10 +215,7 @@ class _DjangoScope(Scope):
 
     def separate(self) -> AbstractContextManager[object]:
         if is_on_loop():
-            raise HandlerMisuse(
-                "Django's async ORM runs in another thread, where separate_transaction() would have no effect: use it "
-                "in a function that you call with sync_to_async"
-            )
+            return _separate_on_loop()
         return _other_connection(self.session.alias, self._outer)
 
     def close(self, *, committed: bool | None) -> None:
@@ -240,6 +237,11 @@ class _DjangoScope(Scope):
         self.session.connection = self._view
 
     def _create_cursor(self, create: Callable[..., Any], name: str | None = None) -> Any:
+        if _is_separate_on_loop.get():
+            raise self.loan.fail(
+                "Django's async ORM runs in another thread, where separate_transaction() would have no effect: use it "
+                "in a function that you call with sync_to_async"
+            )
         cursor = create(name)  # on psycopg 3, Django creates named cursors without the connection's method
         if isinstance(cursor, LentCursor):
             return cursor
@@ -320,6 +322,16 @@ def _can_log_in(url: str) -> bool:
 
 
 @contextmanager
+def _separate_on_loop() -> Iterator[None]:
+    """A coroutine's block serves other engines and aliases. It cannot replace the connection of the ORM's thread."""
+    token = _is_separate_on_loop.set(True)
+    try:
+        yield
+    finally:
+        _is_separate_on_loop.reset(token)
+
+
+@contextmanager
 def _other_connection(alias: str, outer: OuterBlocks | None) -> Iterator[None]:
     """Give this thread another connection, with the state of a backend such as django-tenants."""
     joined = connections[alias]
@@ -327,7 +339,7 @@ def _other_connection(alias: str, outer: OuterBlocks | None) -> Iterator[None]:
     if other.vendor == "postgresql":
         vars(other).update(_extension_state(joined))
         other.rollback()  # see `_reset_extension`
-        other.execute_wrappers[:] = [*joined.execute_wrappers, _limit_lock_wait]
+        other.execute_wrappers[:] = [*joined.execute_wrappers, limit_lock_wait]
     connections[alias] = other
     try:
         with outer.separate(joined, other) if outer else nullcontext():
@@ -337,7 +349,7 @@ def _other_connection(alias: str, outer: OuterBlocks | None) -> Iterator[None]:
         other.close()
 
 
-def _limit_lock_wait(execute: Callable[..., Any], sql: Any, params: Any, many: bool, context: dict[str, Any]) -> Any:
+def limit_lock_wait(execute: Callable[..., Any], sql: Any, params: Any, many: bool, context: dict[str, Any]) -> Any:
     wrapper = context["connection"]
     if not parse(str(sql)).summary.startswith(("select", "insert", "update", "delete", "merge", "with", "lock")):
         return execute(sql, params, many, context)  # it may be unable to run in a transaction
@@ -345,29 +357,6 @@ def _limit_lock_wait(execute: Callable[..., Any], sql: Any, params: Any, many: b
         with wrapper.connection.cursor() as cursor:
             cursor.execute(f"SET LOCAL lock_timeout = '{database.SEPARATE_LOCK_SECONDS}s'")
         return execute(sql, params, many, context)
-
-
-def _report_other_thread(connection: Any, **_: object) -> None:
-    """Watch a new connection. It may outlive this handler in a thread pool, and serve later ones."""
-    if _warn_of_separate_write not in connection.execute_wrappers and _is_bypassing(connection):
-        connection.execute_wrappers.insert(0, _warn_of_separate_write)
-
-
-def _warn_of_separate_write(execute: Callable[..., Any], sql: Any, *arguments: Any) -> Any:
-    wrapper = arguments[-1]["connection"]
-    if _is_bypassing(wrapper) and parse(str(sql)).effect is Effect.WRITE:
-        report_separate_commit("Use Django's ORM in the handler's thread, or through async_to_sync and sync_to_async")
-    return execute(sql, *arguments)
-
-
-def _is_bypassing(wrapper: Any) -> bool:
-    """Whether a handler's context has reached a thread with its own connection to the consumer's alias."""
-    scope = database.active_scope()
-    is_other = isinstance(scope, _DjangoScope) and scope.session is not wrapper and scope.session.alias == wrapper.alias
-    return is_other and not is_separate.get()
-
-
-connection_created.connect(_report_other_thread)
 
 
 def _extension_state(wrapper: Any) -> dict[str, Any]:

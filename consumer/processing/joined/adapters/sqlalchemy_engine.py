@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import sys
 import threading
 import time
 from collections.abc import Callable, Iterator
@@ -17,11 +18,10 @@ from sqlalchemy.orm import Session, SessionTransaction
 
 from consumer.handlers import Consumer, separate_commit
 from consumer.handlers.session_config import SessionConfig
-from consumer.processing.calls import other_connections
-from consumer.processing.calls.other_connections import has_unflushed_work
 from consumer.processing.joined import database, leftovers
+from consumer.processing.joined.adapters import other_engines
 from consumer.processing.joined.adapters.sqlalchemy_pool import Checkouts, DivertedPool, PooledView
-from consumer.processing.joined.adapters.sqlalchemy_sessions import TrackedSession
+from consumer.processing.joined.adapters.sqlalchemy_sessions import TrackedSession, has_unflushed_work
 from consumer.processing.joined.database import Database, Scope, active_scope
 from consumer.processing.joined.drivers import DRIVERS, Driver
 from consumer.processing.joined.greenlets import in_greenlet
@@ -378,16 +378,29 @@ def _on_before_commit(session: Session) -> None:
             dispatch.after_transaction_end.for_modify(dispatch).__class__ = _AfterTransactionEnd
 
 
-def _on_execute(_cursor: object, statement: str, *arguments: Any) -> None:
-    """Observe a handler's other connections. In `separate_transaction`, limit lock waits and note writes."""
-    if (context := arguments[-1]) is None:
-        return
-    other_connections.on_execute(context.root_connection, statement)
-    if not is_separate.get() or (scope := _scope()) is None:
-        return
-    connection, parsed = context.root_connection, parse(statement)
-    is_separate_connection = scope.uses(connection.engine.pool) and not isinstance(connection.connection, PooledView)
-    if is_separate_connection and not parsed.control and scope.loan.driver.is_postgresql:
+def _on_execute(method: str, cursor: object, statement: str, *arguments: Any) -> bool:
+    """Guard a handler's other connections, and return whether the statement has been executed."""
+    context = arguments[-1]
+    if context is None or isinstance(context.root_connection.connection, PooledView):
+        return False
+    connection = context.root_connection
+    scope = _scope()
+    if scope and is_separate.get() and scope.uses(connection.engine.pool):
+        other_engines.note_separate(connection)
+        _on_separate_execute(scope, connection, statement)
+        return False
+    return other_engines.on_execute(_EXECUTE_LISTENERS[method], method, cursor, statement, *arguments)
+
+
+_EXECUTE_LISTENERS: dict[str, Callable[..., bool]] = {
+    method: partial(_on_execute, method) for method in ("do_execute", "do_executemany", "do_execute_no_params")
+}
+
+
+def _on_separate_execute(scope: _EngineScope, connection: Connection, statement: str) -> None:
+    """In `separate_transaction`, limit lock waits and note writes."""
+    parsed = parse(statement)
+    if not parsed.control and scope.loan.driver.is_postgresql:
         cursor = connection.connection.cursor()
         cursor.execute(f"SET LOCAL lock_timeout = '{database.SEPARATE_LOCK_SECONDS}s'")
         cursor.close()
@@ -410,6 +423,16 @@ def install_listeners(*consumers: Consumer) -> None:
             event.listen(Session, "after_transaction_create", _on_transaction_create, insert=True)
             event.listen(Session, "after_begin", _on_begin, insert=True)
             event.listen(Session, "before_commit", _on_before_commit, insert=True)
-        if needs_engines and not event.contains(Engine, "do_execute", _on_execute):
-            for name in ("do_execute", "do_executemany", "do_execute_no_params"):
-                event.listen(Engine, name, _on_execute)
+        if needs_engines and not event.contains(Engine, "do_execute", _EXECUTE_LISTENERS["do_execute"]):
+            for method, listener in _EXECUTE_LISTENERS.items():
+                event.listen(Engine, method, listener)
+    if needs_engines:
+        guard_django()
+
+
+def guard_django() -> None:
+    """Guard a handler's other Django connections, if the application has imported Django's ORM."""
+    if "django.db" in sys.modules:
+        from consumer.processing.joined.adapters import other_aliases
+
+        other_aliases.install()

@@ -13,7 +13,6 @@ from weakref import WeakKeyDictionary
 from sqlalchemy.exc import IllegalStateChangeError
 from sqlalchemy.orm import InstanceState, Session, SessionTransaction
 
-from consumer.processing.calls.other_connections import function_name
 from consumer.processing.joined.hook_state import AttributeHistory
 from consumer.processing.joined.leftovers import STILL_IN_USE
 from consumer.processing.joined.loan import Hook, Loan
@@ -155,7 +154,7 @@ class TrackedSession:
     def _warn_of_repeated_work(self, listeners: Listeners) -> None:
         if not listeners:
             return
-        names = ", ".join(map(function_name, listeners))
+        names = ", ".join(map(_function_name, listeners))
         self._advise(
             names,
             f"a Session with before_commit listeners ({names}) committed again while its after_commit listeners were "
@@ -266,3 +265,17 @@ class _ListenerState:
 def _restore_values(values: dict[InstanceState[Any], dict[str, Any]]) -> None:
     for state, loaded in values.items():
         state.dict.update(loaded)
+
+
+def has_unflushed_work(session: Session) -> bool:
+    if session.new:
+        return True
+    if not session.identity_map:  # as after close(). The other collections are slow to build
+        return False
+    return bool(session.deleted or any(map(session.is_modified, session.dirty)))
+
+
+def _function_name(function: Any) -> str:
+    function = getattr(function, "func", function)  # a partial
+    named = function if hasattr(function, "__qualname__") else type(function)
+    return f"{named.__module__}.{named.__qualname__}"

@@ -136,19 +136,6 @@ def test_separate_transaction(bank, monkeypatch):
     assert (customers(bank), bank.failures) == (["audit"], [("HandlerMisuse", 1)])
 
 
-@pytest.mark.parametrize(("call", "warnings"), [(sync_to_async, []), (None, ["separate_commit"])])
-def test_write_in_a_thread_with_its_own_connection_is_reported(bank, caplog, call, warnings):
-    def service():
-        create("a")
-        connection.close()
-
-    async def work(event):
-        await (call(service)() if call else asyncio.to_thread(service))
-
-    assert run(bank, new_consumer(), work) == ["applied"]
-    assert [record.action for record in caplog.records] == warnings
-
-
 def test_async_orm(bank):
     threads = []
 

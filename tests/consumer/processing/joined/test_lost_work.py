@@ -1,9 +1,7 @@
 """Work that cannot be kept fails the event by name, and `separate_transaction` opts out."""
 
-import logging
-
 import pytest
-from sqlalchemy import create_engine, text
+from sqlalchemy import text
 from sqlalchemy.exc import IntegrityError
 from sqlalchemy.orm import scoped_session
 
@@ -127,7 +125,7 @@ def test_real_commit_through_the_driver_is_reported(bank, caplog):
     assert "transaction_ended" in [getattr(record, "action", None) for record in caplog.records]
 
 
-def test_separate_transaction_survives_the_failure(app, bank, caplog):
+def test_separate_transaction_survives_the_failure(app, bank):
     def audit(event):
         with app.Session() as session:
             wallet = session.get(Wallet, 1)
@@ -141,7 +139,6 @@ def test_separate_transaction_survives_the_failure(app, bank, caplog):
     assert app.run(audit) == ["retry"]
     assert (bank.notes, bank.column("SELECT sum(balance) FROM wallets")) == (["audit 1"], [0])
     assert bank.failures == [("ValueError", 1)]
-    assert "separate_commit" not in [getattr(record, "action", None) for record in caplog.records]
 
 
 def test_separate_transaction_replaces_the_scoped_session(sync_app, bank):
@@ -180,28 +177,3 @@ def test_separate_transaction_does_nothing_outside_a_handler(bank):
     with separate_transaction():
         Application(bank, "psycopg").add_note("a")
     assert bank.notes == ["a"]
-
-
-def test_separate_transaction_needs_a_database(bank):
-    def audit(event, session):
-        with separate_transaction():
-            pass
-
-    assert bank.run(audit) == ["retry"]
-    assert "database=" in error(bank)
-
-
-def test_second_engine_on_the_same_database_is_reported(sync_app, bank, caplog):
-    other = create_engine(sync_app.engine.url)
-    bank.callback(other.dispose)
-
-    def bypass(event):
-        with other.begin() as connection:
-            connection.execute(ADD_NOTE, {"body": "a"})
-
-    bypass.__qualname__ += sync_app.driver  # each handler is reported once
-    with caplog.at_level(logging.WARNING):
-        sync_app.run(lambda event: sync_app.add_note("joined"))
-        assert caplog.records == []
-        sync_app.run(bypass)
-    assert [record.action for record in caplog.records] == ["separate_commit"]

@@ -13,7 +13,7 @@ from login import password
 from sqlalchemy import create_engine, event, text
 from sqlalchemy.orm import sessionmaker
 
-from consumer import Consumer
+from consumer import Consumer, separate_transaction
 from outbox import Job, record, record_async
 
 CODE = os.environ["CODE"]
@@ -63,7 +63,8 @@ def store_log(row):
         with app.app_context():
             _insert_log(database.session, row)
     else:
-        with LogSession() as session:
+        intent = nullcontext() if LogSession is database else separate_transaction()
+        with intent, LogSession() as session:
             _insert_log(session, row)
 
 
