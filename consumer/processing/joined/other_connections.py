@@ -106,7 +106,8 @@ class OtherConnection:
 
     def refuse(self, write: str) -> NoReturn:
         """Fail the attempt, even if the caller catches the error."""
-        raise self._loan.fail(_REFUSAL.format(write=write, thread=self._thread_advice))
+        error = self._loan.fail(_REFUSAL.format(write=write, thread=self._thread_advice))
+        raise self._loan.failure or error  # an earlier failure stays the cause
 
     def statement(self, text: str) -> AbstractContextManager[None] | None:
         """Check a statement that is about to run. If it would commit by itself, return the context to execute it in.

@@ -96,7 +96,7 @@ class _GuardedCursor(Proxy):
     def __init__(self, wrapper: Any, cursor: Any) -> None:
         vars(self).update(_wrapper=wrapper, _real=cursor)
 
-    def __iter__(self) -> Iterator[Any]:
+    def __iter__(self) -> Any:
         return iter(self._real)
 
     def __next__(self) -> Any:

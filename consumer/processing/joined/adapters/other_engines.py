@@ -32,7 +32,7 @@ def on_execute(listener: Callable[..., Any], method: str, cursor: Any, statement
     if not transaction:
         return False
     dialect = connection.dialect
-    listeners = list(getattr(dialect.dispatch, method))  # type: ignore[attr-defined]  # every dialect has one
+    listeners = list(getattr(dialect.dispatch, method))
     later = listeners[listeners.index(listener) + 1 :]
     try:
         with transaction:
