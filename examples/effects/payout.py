@@ -18,7 +18,7 @@ from sqlalchemy import delete, update
 from sqlalchemy.dialects.postgresql import insert
 from sqlalchemy.orm import Session
 
-from consumer import Consumer, Envelope, Retry
+from consumer import Consumer, Envelope, Retry, separate_transaction
 from examples.effects.models import Payout
 
 retry_outages = Retry(retry_on=(httpx.ConnectError,))  # no request was sent, so retry indefinitely
@@ -38,14 +38,15 @@ def pay(event: Envelope, session: Session) -> None:
 def pay_unless_begun(event: Envelope, session: Session) -> None:
     """Send the payout unless an earlier attempt began and then crashed or lost its response."""
     begin = insert(Payout).values(id=event.id, status="begun").on_conflict_do_nothing().returning(Payout.id)
-    with session.connection().engine.begin() as separate:  # commits before the call
+    engine = session.connection().engine
+    with separate_transaction(), engine.begin() as separate:  # commits before the call
         is_first = separate.execute(begin).first() is not None
     status = "unknown"
     if is_first:
         try:
             status = "paid" if _call(event).is_success else "unknown"
         except httpx.ConnectError:  # no request was sent, so a retry is safe
-            with session.connection().engine.begin() as separate:
+            with separate_transaction(), engine.begin() as separate:
                 separate.execute(delete(Payout).where(Payout.id == event.id))
             raise
     session.execute(update(Payout).where(Payout.id == event.id).values(status=status))

@@ -8,7 +8,7 @@ import signal
 import threading
 from collections.abc import AsyncIterator, Iterator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import asynccontextmanager, suppress
+from contextlib import asynccontextmanager, nullcontext, suppress
 from typing import Any
 
 import psycopg
@@ -20,7 +20,7 @@ from fastapi.testclient import TestClient
 from sqlalchemy import text
 from sqlalchemy.ext.asyncio import create_async_engine
 
-from consumer import Consumer, Envelope, Retry
+from consumer import Consumer, Envelope, Retry, separate_transaction
 from consumer.background import BackgroundServices
 from consumer.processing.containment import timeouts
 from consumer.settings import ConsumerSettings
@@ -296,8 +296,9 @@ def test_async_handlers_share_the_applications_loop_and_engine(shop: Shop, kind,
     @shop.consumer.job("sell", transaction=kind != "without")
     async def sell(job: Envelope) -> None:
         loops.add(asyncio.get_running_loop())
-        async with engine.begin() as connection:
-            await connection.execute(text("INSERT INTO sales VALUES (:id)"), {"id": job.id})
+        with separate_transaction() if kind == "own connection" else nullcontext():
+            async with engine.begin() as connection:
+                await connection.execute(text("INSERT INTO sales VALUES (:id)"), {"id": job.id})
 
     async def main() -> None:
         async with shop.services(concurrency=concurrency):

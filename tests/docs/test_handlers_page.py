@@ -47,6 +47,8 @@ class Shop:
         self.module = ModuleType(consumer)
         snippets = [block for block in blocks(ROOT / "docs" / page) if block.mark != "file"]
         code = "\n\n".join(block.text for block in snippets if block.language == "python")
+        if "SessionLocal = " in code:  # earlier handlers would otherwise write through another engine than `database`
+            code = code.replace("from myapp.database import SessionLocal", "")
         exec(compile(code, page, "exec", dont_inherit=True), self.module.__dict__)  # noqa: S102  # our own page
         self.engine = connections.engine(url, "page")
         self.processor = Processor(getattr(self.module, consumer), self.engine)

@@ -148,7 +148,7 @@ def test_task_that_waits_for_its_own_lock_fails_with_the_cause(project):
     project.sql("INSERT INTO effects VALUES ('')")
     _start(project, _LOCKING, "--concurrency=2", RETRY={"attempts": 1})
     assert _outcomes(project, "in_context.enqueue()", "on_alias.enqueue()") == [["FAILED", 1, ["HandlerMisuse"]]] * 2
-    assert project.effects() == ["++"]  # only the other connections' writes
+    assert project.effects() == [""]
     assert project.sql("SELECT count(*) FROM dead_letters WHERE error LIKE '%own transaction%'") == [(2,)]
 
 

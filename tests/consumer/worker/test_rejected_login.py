@@ -182,7 +182,7 @@ def test_django_job_waits_while_the_login_is_rejected(migrated, tmp_path, redis_
             from tests.support.bank import delivery
 
             consumer = Consumer("bank", queues=["bank"], database="default", retry=Retry(attempts=1))
-            consumer.job("work")(lambda job: write("ran"))
+            consumer.job("work", transaction=False)(lambda job: write("ran"))
             processor = Processor(consumer, engine({migrated.url!r}, "test"))
             show(*processor.process([delivery("work")]))
             try:

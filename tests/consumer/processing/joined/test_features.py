@@ -321,7 +321,7 @@ def test_raw_handler_gets_the_applications_driver(sync_app, bank):
     assert bank.notes == [sync_app.driver]
 
 
-@pytest.mark.parametrize(("transaction", "notes"), [(None, ["a"]), (False, ["a"]), (True, [])])
+@pytest.mark.parametrize(("transaction", "notes"), [(False, ["a"]), (True, [])])
 def test_job_without_a_session_has_a_transaction_only_on_request(app, bank, transaction, notes):
     def fail(job):
         app.add_note("a")

@@ -124,7 +124,7 @@ def test_job_without_a_transaction_has_an_app_context(bank, db, web):
         db.session.add(Note(body="a"))
         db.session.commit()
 
-    assert run(bank, Consumer("bank", queues=["bank"], database=db.session), work) == ["applied"]
+    assert run(bank, Consumer("bank", queues=["bank"], database=db.session), work, transaction=False) == ["applied"]
     assert bank.notes == ["a"]
 
 

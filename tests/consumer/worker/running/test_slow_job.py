@@ -40,7 +40,7 @@ def mailer(gate, calls, kind="session", database=None):
         return job.payload
 
     handlers = {"session": lambda job, session: send(job), "no transaction": send, "async": send_async}
-    consumer.job("send")(handlers[kind])
+    consumer.job("send", transaction=kind != "no transaction")(handlers[kind])
     return consumer
 
 
