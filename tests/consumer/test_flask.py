@@ -328,3 +328,36 @@ def test_misconfiguration_is_rejected():
         init_app(consumer, create_app(None))
     with pytest.raises(SettingsError, match="database=db"):
         Consumer("bank", topics=["bank"], session_factory=db.session)
+
+
+UNCOMMITTED = [
+    lambda: db.session.add(Note(body="lost")),
+    lambda: setattr(db.get_or_404(Wallet, 1), "balance", 5),
+    lambda: db.session.delete(db.get_or_404(Wallet, 1)),
+]
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("pushed", ["in the handler", "at import"])
+def test_without_the_integration_uncommitted_work_fails_the_event(bank, app, pushed):
+    def handler(work):
+        def handle(event, session):
+            if pushed == "at import":
+                work()
+                return
+            with app.app_context():
+                work()
+
+        return handle
+
+    harmless = [lambda: Wallet.query.all(), lambda: (UNCOMMITTED[1](), db.session.rollback()), lambda: add_note("kept")]
+    context = app.app_context()
+    if pushed == "at import":
+        context.push()
+    try:
+        outcomes = bank.run(*map(handler, UNCOMMITTED + harmless))
+    finally:
+        if pushed == "at import":
+            context.pop()
+    assert outcomes == ["retry"] * len(UNCOMMITTED) + ["applied"] * len(harmless)
+    assert (bank.failures, bank.notes) == ([("HandlerMisuse", 1)] * len(UNCOMMITTED), ["kept"])
