@@ -99,7 +99,7 @@ class RehearsalTransactions(Transactions):
             return copy_invocation(handler.copy, self._ledger.versions, partial(driver.call, driver.query))
         interceptors.append(self)
         self._call_context.callback(interceptors.remove, self)
-        return kind(handler, database, self._loan, None)
+        return kind(handler, database, self._loan)
 
     def commit(self, *_: object, **__: object) -> None:
         if (driver := self._driver) and self._loan:
