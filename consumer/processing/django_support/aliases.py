@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from contextlib import closing
 
-from consumer.ledger.session import database_identity
+from consumer.ledger.session import IDENTIFY_PRIMARY
 
 
 def alias_of(identity: str) -> str | None:
@@ -15,7 +15,7 @@ def alias_of(identity: str) -> str | None:
 
 
 def _identity_of(alias: str) -> str | None:
-    """Return None for an alias that is not PostgreSQL, or that cannot be used now."""
+    """Return None for an alias that is not a PostgreSQL primary, or that cannot be used now."""
     from django.core.exceptions import ImproperlyConfigured
     from django.db import Error, connections
 
@@ -23,6 +23,8 @@ def _identity_of(alias: str) -> str | None:
         with closing(connections.create_connection(alias)) as probe:
             if probe.vendor != "postgresql":
                 return None
-            return database_identity(probe.cursor())
+            with probe.cursor() as cursor:
+                cursor.execute(IDENTIFY_PRIMARY)
+                return next((str(identity) for (identity,) in cursor.fetchall()), None)
     except (Error, ImproperlyConfigured):
         return None

@@ -8,7 +8,7 @@ import sqlalchemy
 
 from consumer.handlers import Consumer, Registered
 from consumer.handlers.dead_callback import DeadCallback
-from consumer.processing.joined.adapters.sqlalchemy_engine import EngineDatabase
+from consumer.processing.joined.adapters.own_engine import OwnDatabase
 from consumer.processing.joined.database import Database
 from consumer.processing.joined.startup import check_handlers, open_database
 from consumer.processing.outcomes import Item
@@ -81,7 +81,7 @@ class Databases:
 
     def _create(self, kind: str) -> Database:
         if kind == "sync":
-            return EngineDatabase(self._engine)
+            return OwnDatabase(self._engine)
         if kind == "async":
             from consumer.processing.joined.adapters.async_engine import OwnAsyncDatabase  # requires greenlet
 

@@ -109,14 +109,14 @@ class JoinCheck:
         assert scope is not None
         scope.open_session(Registered(self._through_session))
         # Name the engine, because the session may route reads to a replica.
-        connection = scope.session.connection(bind_arguments={"bind": self._database.engine})
+        connection = scope.session.connection(bind_arguments={"bind": self._database.lending_engine})
         identity = _identify(connection.connection)
         scope.session.commit()
         return identity
 
     def _through_connection(self) -> str:
         if isinstance(self._database, EngineDatabase):
-            connection: Any = self._database.engine.raw_connection()
+            connection: Any = self._database.lending_engine.raw_connection()
         else:
             from django.db import connections
 

@@ -8,15 +8,15 @@ from typing import Any
 import psycopg
 from psycopg.adapt import AdaptersMap
 from sqlalchemy import Engine
-from sqlalchemy.ext.asyncio import create_async_engine
+from sqlalchemy.ext.asyncio import AsyncEngine, create_async_engine
 
-from consumer.processing.joined.adapters.sqlalchemy_engine import EngineDatabase
+from consumer.processing.joined.adapters.own_engine import OwnDatabase
 from consumer.processing.joined.greenlets import in_greenlet
 from outbox.postgres.connections import read_separately
 from outbox.postgres.watchdog import Watch
 
 
-class OwnAsyncDatabase(EngineDatabase):
+class OwnAsyncDatabase(OwnDatabase):
     """An async engine that connects as the consumer's own engine does."""
 
     def __init__(self, own: Engine) -> None:
@@ -28,11 +28,11 @@ class OwnAsyncDatabase(EngineDatabase):
         engine = create_async_engine(
             "postgresql+psycopg://", async_creator=connect, hide_parameters=True, pool_size=0, pool_use_lifo=True
         )
-        super().__init__(engine)
+        super().__init__(engine.sync_engine)
+        self.session_bind = AsyncEngine(self.session_bind)
 
     def close(self) -> None:
-        super().close()
-        if self.engine.pool.checkedin():  # type: ignore[attr-defined]  # a queue pool, used on an application's loop
+        if self.engine.pool.checkedin():  # type: ignore[attr-defined]  # a queue pool
             in_greenlet(self.engine.pool.dispose)
 
 

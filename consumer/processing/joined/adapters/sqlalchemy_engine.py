@@ -32,17 +32,24 @@ _installing = threading.Lock()
 
 
 class EngineDatabase(Database):
-    """The engine behind `target`, the application's object, or else `bind`."""
+    """The engine behind `target`, the application's object, or else `bind`.
+
+    Attributes:
+        lends_to_engine: In a handler, every checkout from the engine is a view of the event's transaction.
+        session_bind: The bind of the sessions that no factory of the application creates.
+    """
+
+    lends_to_engine = True
 
     def __init__(self, target: Any, bind: Engine | None = None) -> None:
         self.scoped: Any = target if hasattr(target, "registry") else None
         maker = target.session_factory if self.scoped else target
         self.maker = maker if hasattr(maker, "kw") else None
-        self._bind: Any = bind or (_bind_of(self.maker.kw) if self.maker else maker)
+        self.session_bind: Any = bind or (_bind_of(self.maker.kw) if self.maker else maker)
         # A test may bind its sessions to a connection, inside a transaction that it rolls back.
-        bound = getattr(self._bind, "sync_connection", self._bind)
+        bound = getattr(self.session_bind, "sync_connection", self.session_bind)
         self.test_connection = bound if isinstance(bound, Connection) else None
-        self.engine: Engine = getattr(self._bind, "sync_engine", None) or self._bind.engine
+        self.engine: Engine = getattr(self.session_bind, "sync_engine", None) or self.session_bind.engine
         dialect = self.engine.dialect
         self.is_async = dialect.is_async
         if (driver := DRIVERS.get((dialect.driver, dialect.is_async))) is None:
@@ -50,9 +57,14 @@ class EngineDatabase(Database):
         self._driver_class = driver
         #: What `lend` needs to know about each checked-out driver.
         self._checked_out: dict[Driver, tuple[Any, bool]] = {}
-        if DivertedPool.of(self.engine.pool) is None:
+        if self.lends_to_engine and DivertedPool.of(self.engine.pool) is None:
             DivertedPool(self.engine.pool, _lend, needs_loop_pool=self.is_async and driver.is_postgresql)
             vars(dialect)["do_ping"] = partial(_ping, driver, dialect.do_ping)
+
+    @property
+    def lending_engine(self) -> Engine:
+        """The engine whose connections join the event's transaction."""
+        return self.engine
 
     def url(self) -> str:
         if not self._driver_class.is_postgresql:
@@ -154,10 +166,10 @@ class EngineDatabase(Database):
         if factory := self.scoped or self.maker:
             return factory()
         if not self.is_async:
-            return session_class_of(handler, Session)(self._bind)
+            return session_class_of(handler, Session)(self.session_bind)
         from sqlalchemy.ext.asyncio import AsyncSession  # requires greenlet, which is optional
 
-        return session_class_of(handler, AsyncSession)(self._bind)
+        return session_class_of(handler, AsyncSession)(self.session_bind)
 
     def close(self) -> None:
         if diverted := DivertedPool.of(self.engine.pool):
@@ -293,8 +305,8 @@ def _joined(session: Session) -> TrackedSession | None:
     return tracked if tracked and tracked.is_joined else None
 
 
-def _borrower(pool: Pool) -> _EngineScope | None:
-    """Return the running handler's scope, if the pool's checkouts are views of its transaction.
+def borrower(pool: Pool) -> _EngineScope | None:
+    """Return the running handler's scope, if its transaction is on this pool and the calling code may use it.
 
     Raises:
         HandlerMisuse: The calling code has outlived a failed attempt.
@@ -308,12 +320,17 @@ def _borrower(pool: Pool) -> _EngineScope | None:
     return None
 
 
+def _engine_borrower(pool: Pool) -> _EngineScope | None:
+    scope = borrower(pool)
+    return scope if scope and scope.owner.lends_to_engine else None
+
+
 def _lend(pool: Pool) -> PooledView | None:
-    scope = _borrower(pool)
+    scope = _engine_borrower(pool)
     return scope.checkouts.check_out() if scope else None
 
 
-separate_commit.lenders.append(_borrower)
+separate_commit.lenders.append(_engine_borrower)
 
 
 class _AfterCommit(_ListenerCollection[Session]):

@@ -186,9 +186,8 @@ def test_callproc_keeps_the_lock(bank):
 
 
 @pytest.mark.usefixtures("django_database_url")
-@pytest.mark.parametrize("database", ["default", None])
 @pytest.mark.long
-def test_django_keeps_the_lock(bank, database):
+def test_django_keeps_the_lock(bank):
     seen = []
 
     def work(event, *_):
@@ -199,7 +198,7 @@ def test_django_keeps_the_lock(bank, database):
             cursor.execute("SELECT pg_advisory_unlock(%s)", [7])
         seen.append(locks(bank))
 
-    assert run(bank, Consumer("bank", topics=["bank"], database=database), work) == ["applied"]
+    assert run(bank, Consumer("bank", topics=["bank"], database="default"), work) == ["applied"]
     assert (seen, locks(bank)) == ([SEVEN], [])
 
 
