@@ -12,6 +12,7 @@ A function runs as if it were called directly, but its commits become permanent 
 The view is a DB-API connection, below both ORMs, so their sessions and atomic blocks run unchanged.
 
 * `connection`, `cursor`: the drivers' interfaces on top of a `view`. `proxy` is their base class.
+* `returned`: the handler's `Execute`, while it waits for the round trip of the commit.
 * `pipelines`: a view's substitute for psycopg's pipeline mode.
 * `pending_commits`, `stand_ins`, `snapshots`: keep the work of a Session's commits from its rollback listeners.
 * `database`: the interface to the application's database. `adapters` implements it for each library.

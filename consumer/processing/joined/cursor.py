@@ -64,6 +64,9 @@ class LentCursor(Proxy):
         self._real.close()
 
     def execute(self, query: Any, *arguments: Any, **options: Any) -> Any:
+        view = self.connection
+        if view.loan.may_hold_back and len(arguments) == 1 and not options and view.hold_back(query, arguments[0]):
+            return self
         statement = self._parse(query, *arguments[:1])
         if statement.parts and self._accepts_scripts:
             return self._execute_script(statement, query, *arguments, **options)

@@ -75,6 +75,10 @@ class Scope(AbstractContextManager[None]):
     def commit_session(self) -> None:
         """Commit `session` if it is a Session in a transaction. Django commits by itself."""
 
+    def driver_sql(self, statement: object) -> str | None:
+        """Return SQL for the driver that has the same effect as executing `statement` in `session`, if there is any."""
+        return None
+
     @abstractmethod
     def separate(self) -> AbstractContextManager[object]:
         """Return the library's part of `separate_transaction`."""

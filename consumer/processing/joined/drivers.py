@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import threading
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from contextlib import AbstractContextManager, closing, suppress
 from functools import cached_property
 from typing import Any, TypeVar
@@ -13,8 +13,10 @@ from typing import Any, TypeVar
 import psycopg
 import sqlalchemy
 from psycopg import generators
+from psycopg.abc import PQGen
 from psycopg.pq import ExecStatus, TransactionStatus
 from psycopg.rows import tuple_row
+from psycopg.waiting import Wait
 
 from consumer.ledger.bound_values import as_parameters, as_settings
 from consumer.ledger.statements import uncached
@@ -46,6 +48,7 @@ class Driver:
 
     Attributes:
         is_reused: The connection was used before, so an error on it does not prove an outage.
+        can_bind: It implements `bind` and `send_with`.
         is_in_test: A test's transaction was already open.
         lock: Held for each operation of the application, because its tasks and threads share the connection.
         watch, handler_watch: The contexts of the consumer's statements and of the handler's.
@@ -55,6 +58,7 @@ class Driver:
     is_reused = False
     is_in_test = False
     is_postgresql = True
+    can_bind = False
     watch_class: type[Watch] = Psycopg2Watch
 
     def __init__(self, connection: Any, release: Callable[[bool], None]) -> None:
@@ -101,6 +105,14 @@ class Driver:
         storing, statement = as_settings(marked)
         self.send(storing)
         return self.query(statement)
+
+    def bind(self, query: str, parameters: Any) -> pipeline.Statement | None:
+        """Encode a statement of the application for `send_with`. Return None if only a cursor can execute it."""
+        raise NotImplementedError
+
+    def send_with(self, before: Sequence[str], bound: pipeline.Statement, after: Sequence[str]) -> pipeline.Replies:
+        """Execute `bound` between other statements, in one round trip and in an open transaction."""
+        raise NotImplementedError
 
     def commit(self, *closing: str) -> None:
         """Execute the `closing` statements, and commit unless one of them fails."""
@@ -151,10 +163,37 @@ class Driver:
             shut_down(self.watch.fileno())
 
 
-class Psycopg(Driver):
-    """psycopg 3. The application's cursor class and row factory are bypassed."""
+class _Psycopg3(Driver):
+    """What the synchronous and the asynchronous connections of psycopg 3 have in common."""
 
+    can_bind = True
     watch_class = Watch
+    pipeline_class = pipeline.BorrowedPipeline
+
+    @cached_property
+    def _pipeline(self) -> pipeline.BorrowedPipeline:
+        return self.pipeline_class(self.native, self.handler_watch)
+
+    def bind(self, query: str, parameters: Any) -> pipeline.Statement | None:
+        # A subclass may bind parameters differently, or trace statements.
+        if self.native.cursor_factory not in (psycopg.Cursor, psycopg.AsyncCursor):
+            return None
+        try:
+            return pipeline.bind(self.native, query, parameters)
+        except psycopg.Error:  # the cursor raises it again, where the application's library expects it
+            return None
+
+    def send_with(self, before: Sequence[str], bound: pipeline.Statement, after: Sequence[str]) -> pipeline.Replies:
+        encode = self._pipeline.encode_text
+        return self._pipeline.execute([*map(encode, before), bound, *map(encode, after)])
+
+    def rollback(self) -> None:
+        self._pipeline.forget_prepared()
+        super().rollback()
+
+
+class Psycopg(_Psycopg3):
+    """psycopg 3. The application's cursor class and row factory are bypassed."""
 
     def send(self, *statements: str) -> int:
         if self.native.pgconn.transaction_status == TransactionStatus.IDLE and not self.native.autocommit:
@@ -164,10 +203,6 @@ class Psycopg(Driver):
 
     def commit(self, *closing: str) -> None:
         self.send(*closing, "COMMIT")
-
-    @cached_property
-    def _pipeline(self) -> pipeline.Pipeline:
-        return pipeline.Pipeline(self.native)
 
     def query(self, text: str) -> list[Row]:
         with uncached(self.native):
@@ -183,11 +218,27 @@ class Psycopg(Driver):
         timeouts.cancel_statement(self.native)
 
 
-class AsyncPsycopg(Driver):
+class _AsyncPipeline(pipeline.BorrowedPipeline):
+    """Waits on the event loop, from a greenlet."""
+
+    _raw: Any
+
+    def _close(self) -> None:
+        sqlalchemy.util.await_only(self._raw.close())
+
+    def _wait(self, *, has_unsent: bool) -> None:
+        sqlalchemy.util.await_only(self._raw.wait(_wait_once(Wait.RW if has_unsent else Wait.R)))
+
+
+def _wait_once(events: Wait) -> PQGen[None]:
+    yield events
+
+
+class AsyncPsycopg(_Psycopg3):
     """psycopg 3 under SQLAlchemy's async adapter."""
 
     is_async = True
-    watch_class = Watch
+    pipeline_class = _AsyncPipeline
 
     def send(self, *statements: str) -> int:
         return sqlalchemy.util.await_only(self._send("; ".join(statements)))

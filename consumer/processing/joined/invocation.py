@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from contextlib import nullcontext
 from functools import partial
 from typing import Any, TypeVar
@@ -44,9 +44,19 @@ class JoinedInvocation:
 
     Args:
         engine: The consumer's own engine, with which writes that bypass the application's database are recognized.
+        sends_returned: The caller sends `Loan.returned` with the commit.
     """
 
-    def __init__(self, handler: Registered, database: Database, loan: Loan, engine: sqlalchemy.Engine | None) -> None:
+    def __init__(
+        self,
+        handler: Registered,
+        database: Database,
+        loan: Loan,
+        engine: sqlalchemy.Engine | None,
+        *,
+        sends_returned: bool = False,
+    ) -> None:
+        self._sends_returned = sends_returned
         self._handler = handler
         self._engine = engine
         self.loan = loan
@@ -160,10 +170,7 @@ class JoinedInvocation:
 
     def _finish(self, result: object) -> object:
         if isinstance(result, Execute):
-            target = self._raw.cursor() if self._raw else self._scope.session
-            if not hasattr(target, "execute"):
-                raise HandlerMisuse("the handler returned an Execute, which needs a session or raw=True")
-            execute(result, target)
+            self._execute_last(result)
             result = None
         elif result is not None:
             refuse_unexecuted(result)
@@ -172,6 +179,36 @@ class JoinedInvocation:
         if self._scope.session is not None:
             self._scope.commit_session()
         return result
+
+    def _execute_last(self, last: Execute) -> None:
+        target = self._raw or self._scope.session
+        if not hasattr(target, "execute"):
+            raise HandlerMisuse("the handler returned an Execute, which needs a session or raw=True")
+        if not self._may_hold_back(last):
+            execute(last, target)
+            return
+        if self._raw:
+            if not self._raw.hold_back(last.statement, last.parameters):
+                execute(last, target)
+            return
+        if query := self._scope.driver_sql(last.statement):
+            view = LentConnection(self.loan, autocommit=True)
+            if view.hold_back(query, last.parameters):
+                return
+        target.flush()  # its statements come first, and their row counts are checked
+        self.loan.may_hold_back = True
+        try:
+            execute(last, target)
+        finally:
+            self.loan.may_hold_back = False
+
+    def _may_hold_back(self, last: Execute) -> bool:
+        handler = self._handler
+        if handler.timeout_seconds is not None or handler.around:  # both must cover the statement
+            return False
+        if not (handler.raw or isinstance(last.parameters, Mapping)):  # SQLAlchemy checks the row counts of a list
+            return False
+        return self._sends_returned and self.loan.driver.can_bind
 
     def _call_hook(self, hook: Hook) -> None:
         current_attempt.set(None)  # a hook has a copy of the handler's context, but is not a leftover

@@ -17,6 +17,7 @@ from consumer.processing.failures import errors
 from consumer.processing.joined.drivers import Driver
 from consumer.processing.joined.local_settings import LocalSettings
 from consumer.processing.joined.replies import REPLIES
+from consumer.processing.joined.returned import Returned
 from consumer.processing.joined.savepoints import Savepoints, Work
 from consumer.processing.joined.turns import Turns
 from consumer.processing.sql.text import Effect
@@ -59,6 +60,8 @@ class Loan:
         is_copying: A COPY occupies the connection.
         has_unknown_sql: A statement that may write by itself has counted as a query.
         may_hold_session_locks: A statement has named a function that takes a session advisory lock.
+        may_hold_back: The next statement is the handler's `Execute`, and may become `returned`.
+        returned: The statement that waits for the event's commit.
     """
 
     def __init__(self, driver: Driver, catalog: Catalog, *, depth: int, schema: str = "") -> None:
@@ -79,6 +82,8 @@ class Loan:
         self.is_copying = False
         self.has_unknown_sql = False
         self.may_hold_session_locks = False
+        self.may_hold_back = False
+        self.returned: Returned | None = None
         self._isolation: str | None = None
 
     def check(self) -> None:
@@ -155,6 +160,24 @@ class Loan:
             self.undo(transaction, is_aborted=True)
             raise
 
+    def execute_returned(self) -> None:
+        """Execute `returned` now, because another statement follows it."""
+        with self.driver.lock:
+            self.check()
+            returned = self.returned
+            if returned is None or returned.is_executing:
+                return
+            returned.is_executing = True
+        is_committed = returned.view not in self.unfinished
+        try:
+            returned.view.execute(returned.query, returned.parameters)
+            if is_committed:
+                returned.view.commit()
+        except Exception as error:
+            self.failure = self.failure or error  # the caller may catch it as an error of its own statement
+            raise
+        self.returned = None
+
     def prepare_for_driver(self) -> None:
         """Create the savepoint for statements that bypass the views, and cannot wait for one."""
         with self.driver.lock:
@@ -223,6 +246,8 @@ class Loan:
         """Refuse further statements, after waiting for one that another thread or task is executing."""
         with self.driver.lock:
             self.has_ended = True
+            if self.returned and self.returned.is_executing:
+                self.fail("the handler returned while one of its tasks or threads was using the event's transaction")
             for work in self.unfinished.values():
                 if write := self.first_write(work):
                     self.fail_uncommitted(write)

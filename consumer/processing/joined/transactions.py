@@ -33,6 +33,7 @@ from consumer.processing.joined.drivers import Driver
 from consumer.processing.joined.greenlets import outside_loop, repeat_on_loop
 from consumer.processing.joined.invocation import JoinedInvocation
 from consumer.processing.joined.loan import Loan
+from consumer.processing.joined.returned import Returned
 from consumer.processing.joined.savepoints import FIRST_SAVEPOINT
 from consumer.processing.outcomes import READY
 from consumer.processing.planning import Unit, has_handler
@@ -201,7 +202,7 @@ class JoinedTransactions(Transactions):
             self._first_savepoints += 1
         driver.is_reused = True
         loan = Loan(driver, catalog, depth=self._first_savepoints, schema=self._ledger.schema)
-        self._invocation = JoinedInvocation(handler, self._database(), loan, self._gateway.engine)
+        self._invocation = JoinedInvocation(handler, self._database(), loan, self._gateway.engine, sends_returned=True)
         return self._invocation
 
     def trial_invocation(self, handler: Registered) -> JoinedInvocation:
@@ -245,21 +246,21 @@ class JoinedTransactions(Transactions):
         if not (self._can_chain and following and has_handler(following)):
             following = None  # no chain
         opening: list[str] = []
+        # If the opening fails, this unit runs again as a duplicate, which must not fail in the same way.
+        if following and invocation:
+            opening = self._opening(following)
+        returned = invocation.loan.returned if invocation else None
         rows = 0
-        if following:
-            # If the opening fails, this unit runs again as a duplicate, which must not fail in the same way.
-            if invocation:
-                opening = self._opening(following)
-            statements += ["COMMIT AND CHAIN", *opening]
         try:
-            if following is None:
-                self._call(driver.commit, *statements)
+            if returned:
+                ending = "COMMIT AND CHAIN" if following else "COMMIT"
+                rows = self._commit_with(driver, statements, returned, [ending, *opening])
+            elif following:
+                rows = self._commit_and_chain(driver, statements, opening)
             else:
-                rows = self._call(driver.send, *statements)
+                self._call(driver.commit, *statements)
         except psycopg.Error as error:
             self._note_failure(error, invocation)
-            if opening and driver.is_in_transaction and errors.sqlstate(error) not in _RELEASE_ERRORS:
-                self._release(discard=True)  # drivers do not say which statement failed, so the commit is in doubt
             raise
         if following is None:
             self._forget_transaction()
@@ -267,6 +268,24 @@ class JoinedTransactions(Transactions):
         self._is_open = True
         self._is_chained = True
         self._begun = _Begun(following, InsertResult(rows)) if opening else None
+
+    def _commit_and_chain(self, driver: Driver, closing: list[str], opening: list[str]) -> int:
+        """Return the row count of the last statement."""
+        try:
+            return self._call(driver.send, *closing, "COMMIT AND CHAIN", *opening)
+        except psycopg.Error as error:
+            if opening and driver.is_in_transaction and errors.sqlstate(error) not in _RELEASE_ERRORS:
+                self._release(discard=True)  # drivers do not say which statement failed, so the commit is in doubt
+            raise
+
+    def _commit_with(self, driver: Driver, closing: list[str], returned: Returned, ending: list[str]) -> int:
+        """Execute the handler's statement before `ending`, which starts with the commit. Return the last row count."""
+        results, error = driver.call(driver.send_with, closing, returned.bound, ending)
+        if error is None:
+            return results[-1].ntuples
+        if len(results) > len(closing) + 1:  # the error follows the commit, and is not this unit's failure
+            self._release(discard=True)
+        raise error
 
     def _add_journal(self, driver: Driver, script: Sequence[str], journal: Sequence[Insert]) -> list[str]:
         """Append the journal to a script, and return the part that remains to be sent.

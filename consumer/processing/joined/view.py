@@ -10,6 +10,7 @@ import psycopg
 
 from consumer.processing.joined.loan import Loan, is_separate
 from consumer.processing.joined.proxy import Proxy
+from consumer.processing.joined.returned import Returned, can_wait
 from consumer.processing.joined.savepoints import Work
 from consumer.processing.sql.text import Effect, ParsedSql
 
@@ -120,12 +121,31 @@ class View(Proxy):
 
     # --- statements ---
 
+    def hold_back(self, query: object, parameters: object) -> bool:
+        """Keep the handler's `Execute` for the event's commit, if that is possible. Return whether it is kept."""
+        loan = self.loan
+        loan.may_hold_back = False
+        if not (parameters and isinstance(query, str) and can_wait(query)):
+            return False
+        with loan.driver.lock:
+            loan.check()
+            if loan.unfinished or loan.may_hold_session_locks or loan.savepoints.is_bypassed or self._must_not_write():
+                return False
+            bound = loan.driver.bind(query, parameters)
+            if bound is None:
+                return False
+            self.begin_work()
+            loan.returned = Returned(self, query, parameters, bound)
+        return True
+
     def intercept(self, statement: ParsedSql) -> bool:
         """Perform a statement that controls the transaction, which the server must not see. Return whether it did."""
         if not statement.control:
             return False
         loan = self.loan
         name = statement.argument
+        if loan.returned and not (loan.failure or loan.has_ended):
+            loan.execute_returned()
         with loan.driver.lock:
             # Nothing can be committed any more. An error would hide the one that is being handled, or leave a block
             # of the application half entered.
@@ -162,6 +182,8 @@ class View(Proxy):
     def executing(self, statement: ParsedSql, effect: Effect = Effect.NONE) -> Iterator[None]:
         """The context of a statement that has at least `effect`."""
         loan = self.loan
+        if loan.returned:
+            loan.execute_returned()
         effect = max(effect, statement.effect)
         if statement.calls and not statement.calls.isdisjoint(loan.catalog.writing_functions):
             effect = Effect.WRITE
@@ -279,6 +301,9 @@ class View(Proxy):
         return self.work is not None and any(level.effect >= Effect.ROW_LOCK for level in self.work.levels)
 
     def _rollback(self) -> None:
+        returned = self.loan.returned
+        if returned and returned.view is self and not returned.is_executing:
+            self.loan.fail("the transaction of the handler's Execute was rolled back before its commit")
         if self.loan.is_closing and (write := self.loan.first_write(self.work)):
             self.loan.fail_uncommitted(write)
         self._end(self.loan.undo)

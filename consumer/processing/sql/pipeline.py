@@ -10,7 +10,7 @@ import secrets
 import select
 from collections.abc import Mapping, Sequence
 from contextlib import AbstractContextManager, nullcontext
-from typing import Any, Final, NamedTuple
+from typing import Any, Final, Literal, NamedTuple
 
 import psycopg
 from psycopg.abc import AdaptContext
@@ -23,6 +23,11 @@ from consumer.ledger.statements import numbered
 _MAX_PREPARED = 100
 _SYNC = int(ExecStatus.PIPELINE_SYNC)
 _ERROR = int(ExecStatus.FATAL_ERROR)
+
+#: The results of the statements before the first error, and that error.
+Replies = tuple[list[PGresult], psycopg.Error | None]
+#: What a reply answers. For a preparation, the statement's key and its name.
+_Request = Literal["execute", "close"] | tuple[object, bytes]
 
 
 class Statement(NamedTuple):
@@ -59,11 +64,16 @@ class Pipeline:
         encoding = "ascii" if is_ascii else self._raw.info.encoding  # looking up the connection's encoding is slow
         return Statement(text.encode(encoding), [value.encode(encoding) for value in values])
 
-    def execute(self, statements: Sequence[Statement]) -> tuple[list[PGresult], psycopg.Error | None]:
+    def encode_text(self, text: str) -> Statement:
+        """Encode a statement without parameters."""
+        encoding = "ascii" if text.isascii() else self._raw.info.encoding
+        return Statement(text.encode(encoding))
+
+    def execute(self, statements: Sequence[Statement]) -> Replies:
         """Return the results of the statements up to the first error, and that error. The rest are not executed."""
         pgconn = self._raw.pgconn
         replies: list[PGresult] = []
-        requests: list[tuple[object, bytes] | None] = []  # per reply: the statement that it prepares, if any
+        requests: list[_Request] = []
         error: psycopg.Error | None = None
         try:
             with self._watch:
@@ -71,31 +81,31 @@ class Pipeline:
                 for text, values, types, formats in statements:
                     name = self._prepared.get((text, types))
                     if name is None and values and self._prepares and len(self._prepared) < _MAX_PREPARED:
-                        name = b"consumer_" + secrets.token_hex(8).encode()
+                        name = self._unused_name(requests)
                         pgconn.send_prepare(name, text, types)
                         requests.append(((text, types), name))
                     if name is None:
                         pgconn.send_query_params(text, values, types, formats)
                     else:
                         pgconn.send_query_prepared(name, values, formats)
-                    requests.append(None)
+                    requests.append("execute")
                 pgconn.pipeline_sync()
                 self._receive(replies)
             pgconn.exit_pipeline_mode()
         except BaseException as caught:
-            self._raw.close()  # the protocol state is unknown
+            self._close()  # the protocol state is unknown
             if not isinstance(caught, psycopg.Error):
                 raise
             error = caught
         results: list[PGresult] = []
-        for reply, prepared in zip(replies, requests, strict=False):
+        for reply, request in zip(replies, requests, strict=False):
             if reply.status == _ERROR:
                 return results, self._error(reply)
-            if prepared:
-                key, name = prepared
-                self._prepared[key] = name
-            else:
+            if request == "execute":
                 results.append(reply)
+            elif request != "close":
+                key, name = request
+                self._prepared[key] = name
         return results, error
 
     def execute_script(self, text: str) -> PGresult:
@@ -107,7 +117,7 @@ class Pipeline:
             self._receive(replies, is_pipelined=False)
         except BaseException as error:
             if not isinstance(error, UnicodeError):
-                self._raw.close()  # the protocol state is unknown
+                self._close()  # the protocol state is unknown
             if not (isinstance(error, psycopg.Error) and replies and replies[-1].status == _ERROR):
                 raise  # otherwise the server has said why it closed the connection
         for reply in replies:
@@ -121,16 +131,26 @@ class Pipeline:
             self._prepared.clear()
             self.execute([Statement(b"DEALLOCATE ALL")])
 
+    def _unused_name(self, requests: list[_Request]) -> bytes:
+        """Return a name for the statement that is prepared after `requests`."""
+        return b"consumer_" + secrets.token_hex(8).encode()
+
+    def _close(self) -> None:
+        self._raw.close()
+
+    def _wait(self, *, has_unsent: bool) -> None:
+        events = select.POLLIN
+        if has_unsent:
+            events |= select.POLLOUT
+        poll = select.poll()
+        poll.register(self._raw.pgconn.socket, events)
+        poll.poll()
+
     def _receive(self, replies: list[PGresult], *, is_pipelined: bool = True) -> None:
         pgconn = self._raw.pgconn
-        poll = select.poll()
         while True:
             while (unsent := pgconn.flush()) or pgconn.is_busy():
-                events = select.POLLIN
-                if unsent:
-                    events |= select.POLLOUT
-                poll.register(pgconn.socket, events)
-                poll.poll()
+                self._wait(has_unsent=bool(unsent))
                 pgconn.consume_input()
             reply = pgconn.get_result()
             if reply is not None:
@@ -153,6 +173,28 @@ class Pipeline:
             self._prepares = False
             self._prepared.clear()
         return kind(reply.error_message.decode(errors="replace"), info=reply)
+
+
+class BorrowedPipeline(Pipeline):
+    """For one checkout of the application's connection, which may keep or lose prepared statements until the next.
+
+    Every checkout uses the same names, and closes each before it prepares it. Each call of `execute` has at most one
+    statement with values.
+    """
+
+    def __init__(self, raw: psycopg.Connection[Any], watch: AbstractContextManager[None]) -> None:
+        super().__init__(raw, watch)
+        self._prepares &= psycopg.capabilities.has_send_close_prepared()
+
+    def forget_prepared(self) -> None:
+        """Call this after psycopg's rollback, which may or may not have dropped the prepared statements."""
+        self._prepared.clear()
+
+    def _unused_name(self, requests: list[_Request]) -> bytes:
+        name = b"consumer_returned_%d" % len(self._prepared)
+        self._raw.pgconn.send_close_prepared(name)
+        requests.append("close")
+        return name
 
 
 def begin_statement(raw: psycopg.Connection[Any]) -> str:

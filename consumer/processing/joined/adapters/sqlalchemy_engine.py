@@ -22,6 +22,7 @@ from consumer.processing.calls.other_connections import has_unflushed_work
 from consumer.processing.joined import database, leftovers
 from consumer.processing.joined.adapters.sqlalchemy_pool import Checkouts, DivertedPool, PooledView
 from consumer.processing.joined.adapters.sqlalchemy_sessions import TrackedSession
+from consumer.processing.joined.adapters.sqlalchemy_text import driver_sql
 from consumer.processing.joined.database import Database, Scope, active_scope
 from consumer.processing.joined.drivers import DRIVERS, Driver
 from consumer.processing.joined.greenlets import in_greenlet
@@ -244,6 +245,9 @@ class _EngineScope(Scope):
     def commit_session(self) -> None:
         if self.session.in_transaction():
             self.session.commit()
+
+    def driver_sql(self, statement: object) -> str | None:
+        return driver_sql(statement, self.session, self.owner.engine)
 
     @contextmanager
     def separate(self) -> Iterator[None]:
