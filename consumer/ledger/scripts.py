@@ -60,8 +60,12 @@ class InsertScripts:
 
     def script(self, insert: Insert, between: str) -> list[str]:
         """Return the insert, `between`, and a statement whose row count is the `InsertResult`."""
+        return [*self.insert(insert), between, *self.statement((_STORED_RESULT, {}))]
+
+    def insert(self, insert: Insert) -> list[str]:
+        """Return only the insert, for a driver that can read the result of any statement in a script."""
         self._chain_length += 1
-        return [*self.statement(insert), between, *self.statement((_STORED_RESULT, {}))]
+        return self.statement(insert)
 
     def statement(self, insert: Insert) -> list[str]:
         """Return the SQL that executes a statement in the current chain."""
@@ -95,7 +99,9 @@ def _first_statement(uses: Counter[str], insert: Insert) -> list[str]:
 def _as_prepared(insert: Insert, *, is_prepared: bool) -> list[str]:
     """Return the EXECUTE of a statement, preceded by its PREPARE if that is still needed."""
     statement, values = insert
-    execution = with_literals(_execute(statement), values)
+    execution = _execute(statement)
+    if values:
+        execution = with_literals(execution, values)
     if is_prepared:
         return [execution]
     return [_prepare(statement), execution]

@@ -35,6 +35,8 @@ from outbox.envelope.context import RestoredContext
 from outbox.errors import DatabaseUnavailable, SettingsError
 from outbox.telemetry.tracing import HandlerSpan, is_traced
 
+_NO_SPAN = nullcontext()
+
 
 @dataclass(frozen=True, slots=True)
 class Steps:
@@ -185,7 +187,7 @@ class UnitRunner:
         consumer = self._steps.consumer
         events = [item.event for item in running if item.event]
         overdue = partial(self._callbacks.overdue, running)
-        span = HandlerSpan(consumer.name, events, errors.for_span) if self._is_traced else nullcontext()
+        span = HandlerSpan(consumer.name, events, errors.for_span) if self._is_traced else _NO_SPAN
         headers = {} if handler.batch else events[0].headers  # the events of a batch differ in their contexts
         with span, RestoredContext(headers):
             running[0].result = invocation.call(events, overdue, is_job=consumer.has_queues)

@@ -11,7 +11,7 @@ from typing import Any, Self
 import psycopg
 
 from consumer.processing.joined.proxy import Proxy
-from consumer.processing.joined.view import NeedsTurn, View
+from consumer.processing.joined.view import NOT_ALONE, NeedsTurn, View
 from consumer.processing.sql.text import Effect, ParsedSql, parse, parse_call, text_of, with_parameters
 
 #: A view performs or refuses these commands itself, so the server must never report one for the handler's SQL.
@@ -45,6 +45,19 @@ class LentCursor(Proxy):
             return partial(self._run, ParsedSql(name), value)
         return value
 
+    # SQLAlchemy and Django use these for every statement, and `__getattr__` is slow.
+
+    @property
+    def description(self) -> Any:
+        return self._real.description
+
+    @property
+    def rowcount(self) -> Any:
+        return self._real.rowcount
+
+    def close(self) -> Any:
+        return self._real.close()
+
     def __iter__(self) -> Iterator[Any]:
         self.connection.raise_postponed()
         if not self._effect:
@@ -68,9 +81,13 @@ class LentCursor(Proxy):
         if view.loan.may_hold_back and len(arguments) == 1 and not options and view.hold_back(query, arguments[0]):
             return self
         statement = self._parse(query, *arguments[:1])
+        if view.loan.is_alone and statement.is_plain and not self._effect:
+            result = view.execute_alone(statement, self._execute_checked, statement, query, arguments, options)
+            if result is not NOT_ALONE:
+                return self if self._real == result else result  # see `_run`
         if statement.parts and self._accepts_scripts:
             return self._execute_script(statement, query, *arguments, **options)
-        return self._run(statement, self._execute_checked, statement, query, *arguments, **options)
+        return self._run(statement, self._execute_checked, statement, query, arguments, options)
 
     def executemany(self, query: Any, *arguments: Any, **options: Any) -> Any:
         statement = self._parse(query)
@@ -112,7 +129,7 @@ class LentCursor(Proxy):
 
     def _parse(self, query: Any, parameters: Any = None) -> ParsedSql:
         loan = self.connection.loan
-        text = text_of(query, self._real)
+        text = query if type(query) is str else text_of(query, self._real)
         backslash_escapes = "\\" in text and loan.replies.has_backslash_escapes(loan.driver)
         statement = parse(text, parameters, backslash_escapes=backslash_escapes)
         if statement.ends_transaction:
@@ -144,7 +161,7 @@ class LentCursor(Proxy):
         loan.replies.set_results(self._real, results)
         return self
 
-    def _execute_checked(self, statement: ParsedSql, query: Any, /, *arguments: Any, **options: Any) -> Any:
+    def _execute_checked(self, statement: ParsedSql, query: Any, arguments: Any, options: Any) -> Any:
         """Execute SQL that was read as having no transaction control, and check that the server agrees."""
         loan = self.connection.loan
         result = self._real.execute(query, *arguments, **options)

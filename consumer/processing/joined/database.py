@@ -63,10 +63,12 @@ class Scope(AbstractContextManager[None]):
 
     Attributes:
         session: What `open_session` returned, in its synchronous form.
+        needs_closing: `close` has something to do.
     """
 
     loan: Loan
     session: Any
+    needs_closing = True
 
     @abstractmethod
     def open_session(self, config: SessionConfig) -> Any:

@@ -15,6 +15,7 @@ import sqlalchemy
 from psycopg import generators
 from psycopg.abc import PQGen
 from psycopg.pq import ExecStatus, TransactionStatus
+from psycopg.pq.abc import PGresult
 from psycopg.rows import tuple_row
 from psycopg.waiting import Wait
 
@@ -34,6 +35,7 @@ Row = tuple[Any, ...]
 _CANCEL_SECONDS = 2.0
 #: A longer statement carries rows as literals. A statement cache would keep 100 of them, in the client and the server.
 _MAX_CACHED_CHARACTERS = 8192
+_IN_TRANSACTION = (TransactionStatus.INTRANS, TransactionStatus.INERROR)
 
 timeouts.never_interrupt(pipeline.__file__)
 
@@ -48,7 +50,7 @@ class Driver:
 
     Attributes:
         is_reused: The connection was used before, so an error on it does not prove an outage.
-        can_bind: It implements `bind` and `send_with`.
+        uses_libpq: It implements `bind`, `send_with` and `send_for_results`.
         is_in_test: A test's transaction was already open.
         lock: Held for each operation of the application, because its tasks and threads share the connection.
         watch, handler_watch: The contexts of the consumer's statements and of the handler's.
@@ -58,7 +60,7 @@ class Driver:
     is_reused = False
     is_in_test = False
     is_postgresql = True
-    can_bind = False
+    uses_libpq = False
     watch_class: type[Watch] = Psycopg2Watch
 
     def __init__(self, connection: Any, release: Callable[[bool], None]) -> None:
@@ -114,6 +116,10 @@ class Driver:
         """Execute `bound` between other statements, in one round trip and in an open transaction."""
         raise NotImplementedError
 
+    def send_for_results(self, *statements: str) -> list[PGresult]:
+        """Like `send` in an open transaction, but return the result of each statement."""
+        raise NotImplementedError
+
     def commit(self, *closing: str) -> None:
         """Execute the `closing` statements, and commit unless one of them fails."""
         if closing:
@@ -133,7 +139,7 @@ class Driver:
     @property
     def is_in_transaction(self) -> bool:
         """Whether a transaction is open, even an aborted one."""
-        return self.native.info.transaction_status in (TransactionStatus.INTRANS, TransactionStatus.INERROR)
+        return self.native.info.transaction_status in _IN_TRANSACTION
 
     def is_aborted_by(self, error: BaseException) -> bool:
         """Whether the server may have aborted the transaction, as opposed to the driver refusing a statement."""
@@ -166,7 +172,7 @@ class Driver:
 class _Psycopg3(Driver):
     """What the synchronous and the asynchronous connections of psycopg 3 have in common."""
 
-    can_bind = True
+    uses_libpq = True
     watch_class = Watch
     pipeline_class = pipeline.BorrowedPipeline
 
@@ -187,6 +193,10 @@ class _Psycopg3(Driver):
         encode = self._pipeline.encode_text
         return self._pipeline.execute([*map(encode, before), bound, *map(encode, after)])
 
+    @property
+    def is_in_transaction(self) -> bool:
+        return self.native.pgconn.transaction_status in _IN_TRANSACTION
+
     def rollback(self) -> None:
         self._pipeline.forget_prepared()
         super().rollback()
@@ -198,8 +208,11 @@ class Psycopg(_Psycopg3):
     def send(self, *statements: str) -> int:
         if self.native.pgconn.transaction_status == TransactionStatus.IDLE and not self.native.autocommit:
             statements = pipeline.begin_statement(self.native), *statements
+        return self.send_for_results(*statements)[-1].ntuples
+
+    def send_for_results(self, *statements: str) -> list[PGresult]:
         # A cursor is slower, and discards the connection's prepared statements when it sees a rollback.
-        return self._pipeline.execute_script("; ".join(statements)).ntuples
+        return self._pipeline.execute_script("; ".join(statements))
 
     def commit(self, *closing: str) -> None:
         self.send(*closing, "COMMIT")
@@ -241,6 +254,11 @@ class AsyncPsycopg(_Psycopg3):
     pipeline_class = _AsyncPipeline
 
     def send(self, *statements: str) -> int:
+        if self.is_in_transaction:
+            return self.send_for_results(*statements)[-1].ntuples
+        return _last_row_count(sqlalchemy.util.await_only(self.native.execute("; ".join(statements), prepare=False)))
+
+    def send_for_results(self, *statements: str) -> list[PGresult]:
         return sqlalchemy.util.await_only(self._send("; ".join(statements)))
 
     def query(self, text: str) -> list[Row]:
@@ -256,17 +274,16 @@ class AsyncPsycopg(_Psycopg3):
             cursor = await psycopg.AsyncRawCursor(self.native, row_factory=tuple_row).execute(text, values)
         return await cursor.fetchall() if cursor.description else []
 
-    async def _send(self, script: str) -> int:
-        """Inside a transaction, avoid a cursor for the same reasons as `Psycopg.send`."""
+    async def _send(self, script: str) -> list[PGresult]:
+        """Avoid a cursor, for the same reasons as `Psycopg.send_for_results`."""
         native = self.native
-        if native.pgconn.transaction_status not in (TransactionStatus.INTRANS, TransactionStatus.INERROR):
-            return _last_row_count(await native.execute(script, prepare=False))
         async with native.lock:
-            native.pgconn.send_query(script.encode(native.info.encoding))
-            results = await native.wait(generators.execute(native.pgconn))
-        if failed := next((result for result in results if result.status == ExecStatus.FATAL_ERROR), None):
-            raise psycopg.errors.error_from_result(failed, encoding=native.info.encoding)
-        return int(results[-1].ntuples)
+            native.pgconn.send_query(self._pipeline.encode_text(script).text)
+            results: list[PGresult] = await native.wait(generators.execute(native.pgconn))
+        for result in results:
+            if result.status == ExecStatus.FATAL_ERROR:
+                raise psycopg.errors.error_from_result(result, encoding=native.info.encoding)
+        return results
 
 
 class Asyncpg(Driver):

@@ -5,9 +5,10 @@ from __future__ import annotations
 import asyncio
 import contextvars
 import queue
+from collections import deque
 from collections.abc import Callable
 from concurrent.futures import Future
-from contextlib import AbstractContextManager, suppress
+from contextlib import AbstractContextManager
 from typing import Any, TypeVar
 
 import sqlalchemy
@@ -56,10 +57,10 @@ def repeat_on_loop(work: Callable[[], bool]) -> None:
     deadline = clock.monotonic() + _REPEAT_SECONDS
     requests: _Requests = queue.SimpleQueue()
     context.run(_requests.set, requests)
-    tasks: list[asyncio.Task[None]] = []
+    tasks: list[asyncio.Task[None]] = []  # only the latest, because a task's context keeps its sessions in memory
 
     def start() -> None:
-        tasks.append(loop.create_task(call(), context=context.copy()))
+        tasks[:] = [loop.create_task(call(), context=context.copy())]
         tasks[-1].add_done_callback(end_if_last)
 
     async def call() -> None:
@@ -80,22 +81,32 @@ def repeat_on_loop(work: Callable[[], bool]) -> None:
 
 
 class TaskLock(AbstractContextManager[None]):
-    """An asyncio lock for code in greenlets."""
+    """A fair lock for code in greenlets on one event loop. A free lock costs no call of asyncio."""
 
     def __init__(self) -> None:
-        self._lock = asyncio.Lock()
-        self._waiters = 0
+        self._is_held = False
+        self._waiters: deque[asyncio.Future[None]] = deque()
 
     def __enter__(self) -> None:
-        if not (self._lock.locked() or self._waiters):  # it cannot suspend, so save the switches between greenlets
-            with suppress(StopIteration):
-                self._lock.acquire().send(None)
-            return
-        self._waiters += 1
-        try:
-            sqlalchemy.util.await_only(self._lock.acquire())
-        finally:
-            self._waiters -= 1
+        if self._is_held:
+            sqlalchemy.util.await_only(self._wait())
+        self._is_held = True
 
     def __exit__(self, *_: object) -> None:
-        self._lock.release()
+        while self._waiters:
+            waiter = self._waiters.popleft()
+            if not waiter.cancelled():
+                waiter.set_result(None)  # the lock stays held, and now belongs to that task
+                return
+        self._is_held = False
+
+    async def _wait(self) -> None:
+        waiter = asyncio.get_running_loop().create_future()
+        self._waiters.append(waiter)
+        try:
+            await waiter
+        except BaseException:
+            waiter.cancel()
+            if not waiter.cancelled():  # it had already been given the lock
+                self.__exit__()
+            raise

@@ -105,8 +105,12 @@ class JoinedInvocation:
             hooks = self.loan.hooks
         elif committed is False:
             hooks = self._scope.rollback_hooks()
-        steps = [partial(outside_loop, hook.context.run, self._call_hook, hook) for hook in hooks]
-        return call_each([*steps, partial(self._scope.close, committed=committed)])
+        steps: list[Callable[[], object]] = []
+        for hook in hooks:
+            steps.append(partial(outside_loop, hook.context.run, self._call_hook, hook))
+        if self._scope.needs_closing:
+            steps.append(partial(self._scope.close, committed=committed))
+        return call_each(steps)
 
     def _hides_conflict(self, error: Exception) -> bool:
         """Whether a serialization failure has doomed the transaction, but the handler's error does not show it."""
@@ -144,6 +148,8 @@ class JoinedInvocation:
             self.loan.keep_settings()  # the wrapper's, which are meant for the whole call
         if handler.asynchronous:
             return self._call_async(partial(handler.function, *arguments))
+        if handler.timeout_seconds is None:
+            return self._finish(handler.function(*arguments))
         return timeouts.within(
             handler.timeout_seconds, lambda: self._finish(handler.function(*arguments)), self.loan.driver, self._overdue
         )
@@ -208,7 +214,7 @@ class JoinedInvocation:
             return False
         if not (handler.raw or isinstance(last.parameters, Mapping)):  # SQLAlchemy checks the row counts of a list
             return False
-        return self._sends_returned and self.loan.driver.can_bind
+        return self._sends_returned and self.loan.driver.uses_libpq
 
     def _call_hook(self, hook: Hook) -> None:
         current_attempt.set(None)  # a hook has a copy of the handler's context, but is not a leftover

@@ -7,6 +7,7 @@ from collections.abc import Callable
 from contextlib import suppress
 from contextvars import Context, ContextVar, copy_context
 from dataclasses import dataclass, field
+from functools import cached_property
 from typing import NoReturn, TypeVar, cast
 
 from consumer.ledger.catalog import COUNT_TRANSACTION_IDS, Catalog, write_evidence
@@ -18,7 +19,7 @@ from consumer.processing.joined.drivers import Driver
 from consumer.processing.joined.local_settings import LocalSettings
 from consumer.processing.joined.replies import REPLIES
 from consumer.processing.joined.returned import Returned
-from consumer.processing.joined.savepoints import Savepoints, Work
+from consumer.processing.joined.savepoints import FIRST_SAVEPOINT, RELEASE_FIRST, Savepoints, Work
 from consumer.processing.joined.turns import Turns
 from consumer.processing.sql.text import Effect
 from outbox.errors import DatabaseUnavailable, HandlerMisuse
@@ -47,12 +48,17 @@ class Hook:
 class Loan:
     """The state that the views of one handler call share. Callers hold ``driver.lock`` to change it.
 
+    Most calls have one transaction with plain statements. `FIRST_SAVEPOINT` undoes exactly that, so `savepoints` and
+    `settings` are built only when something else needs them: another transaction, a rollback, or a setting.
+
     Args:
         depth: The number of levels outside the last `FIRST_SAVEPOINT`: the transaction, and any earlier savepoints.
         schema: The ledger's.
 
     Attributes:
         unfinished: The innermost work of each view that is in a transaction.
+        is_alone: `savepoints` has not been built, so `View.execute_alone` has executed every statement.
+        lone_work: Until then, the transaction that has executed statements since `FIRST_SAVEPOINT`.
         failure: Why the event cannot be committed, even if the handler returns.
         is_closing: The handler has returned, so discarding writes is no longer its decision.
         has_ended: The call is over, so the views refuse every statement.
@@ -70,9 +76,9 @@ class Loan:
         self.catalog = catalog
         self._depth = depth
         self._schema = schema
-        self.settings = LocalSettings(self._setting, self._send)
-        self.savepoints = Savepoints(self._send, self._has_written, self._has_only_locked, self.settings)
-        self.turns = Turns(driver, self._switch_to)
+        self.turns = Turns(driver)
+        self.is_alone = True
+        self.lone_work: Work | None = None
         self.unfinished: dict[object, Work] = {}
         self.hooks: list[Hook] = []
         self.failure: Exception | None = None
@@ -85,6 +91,21 @@ class Loan:
         self.may_hold_back = False
         self.returned: Returned | None = None
         self._isolation: str | None = None
+
+    @cached_property
+    def settings(self) -> LocalSettings:
+        return LocalSettings(self._setting, self._send)
+
+    @cached_property
+    def savepoints(self) -> Savepoints:
+        """The state that they would have if they had followed `lone_work` from its start."""
+        self.is_alone = False
+        savepoints = Savepoints(self._send, self._has_written, self._has_only_locked, self.settings)
+        if work := self.lone_work:
+            savepoints.record(work, work.effect, work.summary)
+            if not work.is_open:
+                work.savepoint = None
+        return savepoints
 
     def check(self) -> None:
         """Raise unless the application may execute a statement."""
@@ -138,17 +159,21 @@ class Loan:
 
     def commit(self, transaction: Work) -> None:
         """Drop its temporary tables. Raise the error of a deferred constraint, after rolling back `transaction`."""
-        self.savepoints.commit(transaction)
+        if not self.is_alone:
+            self.savepoints.commit(transaction)
+        elif transaction is self.lone_work:
+            transaction.add(Effect.POSSIBLE_WRITE, "a query")
         if transaction.dropped_at_commit:
             self.savepoints.switch_to(transaction)
             self._send(*(f"DROP TABLE IF EXISTS pg_temp.{name} CASCADE" for name in transaction.dropped_at_commit))
             self.savepoints.cover(transaction, Effect.WRITE)
         if transaction.effect < Effect.POSSIBLE_WRITE or not self.catalog.constraint_check:
             return
-        self.savepoints.switch_to(transaction)
-        self.settings.switch(transaction.settings)  # for constraint triggers
+        if not self.is_alone:
+            self.savepoints.switch_to(transaction)
+            self.settings.switch(transaction.settings)  # for constraint triggers
         try:
-            self.savepoints.renew(*self.catalog.constraint_check, ending=transaction)
+            self._check_constraints(transaction)
         except Exception as error:
             self.failure = None  # set by `_send`; the rollback reports a broken connection again
             others = (work.first_write for work in self.unfinished.values() if work.root is not transaction)
@@ -159,6 +184,13 @@ class Loan:
                 ) from error
             self.undo(transaction, is_aborted=True)
             raise
+
+    def _check_constraints(self, transaction: Work) -> None:
+        if self.is_alone:
+            self._send(*self.catalog.constraint_check, RELEASE_FIRST, FIRST_SAVEPOINT)
+            self.lone_work = None
+        else:
+            self.savepoints.renew(*self.catalog.constraint_check, ending=transaction)
 
     def execute_returned(self) -> None:
         """Execute `returned` now, because another statement follows it."""
@@ -180,14 +212,17 @@ class Loan:
 
     def prepare_for_driver(self) -> None:
         """Create the savepoint for statements that bypass the views, and cannot wait for one."""
+        if self.is_alone and self.lone_work is None:  # `FIRST_SAVEPOINT` is unused
+            self.check()
+            return
         with self.driver.lock:
-            self._switch_to(None)
+            self.switch_to(None)
             self.savepoints.renew()
 
     def end_transaction(self, transaction: Work) -> None:
         transaction.is_open = False
         transaction.savepoint = None
-        if self.failure is None:
+        if self.failure is None and not self.is_alone:
             self.settings.switch({})
 
     def isolate_settings(self, work: Work, names: tuple[str, ...]) -> None:
@@ -268,7 +303,7 @@ class Loan:
             self.driver.call(self.savepoints.release_session_locks)
         self.failure = failure  # this error must not replace the handler's
 
-    def _switch_to(self, view: object) -> None:
+    def switch_to(self, view: object) -> None:
         self.check()
         self.savepoints.switch_to(self.unfinished.get(view))
 

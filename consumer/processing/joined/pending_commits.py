@@ -41,7 +41,11 @@ class Entry:
 
 
 def entries(session: Session) -> dict[Entry, Any]:
-    state = {Entry(name, is_attribute=False): value for name, value in session.info.items()}
+    state = {}
+    for name, value in session.info.items():
+        state[Entry(name, is_attribute=False)] = value
+    if SESSION_ATTRIBUTES.issuperset(vars(session)):
+        return state
     for name, value in vars(session).items():
         if name not in SESSION_ATTRIBUTES:
             state[Entry(name, is_attribute=True)] = value

@@ -21,6 +21,7 @@ from consumer.processing.joined.local_settings import Applied, LocalSettings, Va
 from consumer.processing.sql.text import Effect
 
 FIRST_SAVEPOINT = "SAVEPOINT consumer_0"
+RELEASE_FIRST = f"RELEASE {FIRST_SAVEPOINT}"
 
 
 class Work:
@@ -133,7 +134,7 @@ class Savepoints:
     @property
     def closing(self) -> list[str]:
         """Statements that fail if the transaction was aborted or ended without this object's knowledge."""
-        return [f"RELEASE SAVEPOINT {self._stack[0].name}"]
+        return [RELEASE_FIRST]
 
     def verify(self) -> None:
         """Ask the server whether the latest statements have written, unless that is known."""

@@ -11,11 +11,13 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
+from dataclasses import dataclass
 from functools import partial
-from typing import Any, NamedTuple, TypeVar, cast
+from typing import Any, TypeVar, cast
 
 import psycopg
 import sqlalchemy
+from psycopg.pq.abc import PGresult
 
 from consumer.handlers import Registered
 from consumer.ledger import Connection, InsertResult, Ledger
@@ -34,7 +36,7 @@ from consumer.processing.joined.greenlets import outside_loop, repeat_on_loop
 from consumer.processing.joined.invocation import JoinedInvocation
 from consumer.processing.joined.loan import Loan
 from consumer.processing.joined.returned import Returned
-from consumer.processing.joined.savepoints import FIRST_SAVEPOINT
+from consumer.processing.joined.savepoints import FIRST_SAVEPOINT, RELEASE_FIRST
 from consumer.processing.outcomes import READY
 from consumer.processing.planning import Unit, has_handler
 from consumer.processing.transactions import CopyInvocation, Invocation, Transactions, first_statement, statement_limit
@@ -43,12 +45,13 @@ from outbox.postgres.isolation import READ_COMMITTED
 
 _T = TypeVar("_T")
 
-#: The transaction was ended or aborted before `Savepoints.closing`.
+#: The transaction was ended or aborted before `RELEASE_FIRST`.
 _RELEASE_ERRORS = ("3B001", "25P02")
 _NOT_PREPARED = "26000"
 
 
-class _Begun(NamedTuple):
+@dataclass(slots=True)
+class _Begun:
     """An open transaction that has inserted its unit's ledger row, and has set `FIRST_SAVEPOINT` after that."""
 
     unit: Unit
@@ -227,7 +230,7 @@ class JoinedTransactions(Transactions):
         """Commit. If the transaction of `following` can be chained to this one, a single script does both::
 
         RELEASE SAVEPOINT; the journal; COMMIT AND CHAIN        this unit
-        INSERT INTO processed_messages; SAVEPOINT; SELECT       the following one, which `begin` then finds begun
+        INSERT INTO processed_messages; SAVEPOINT               the following one, which `begin` then finds begun
         """
         driver = self._driver
         assert driver is not None
@@ -235,9 +238,10 @@ class JoinedTransactions(Transactions):
         self._invocation = None
         if self._aborted:
             raise psycopg.OperationalError("this process is exiting and cannot commit")
-        statements = invocation.loan.savepoints.closing if invocation else []
+        statements = [RELEASE_FIRST] if invocation else []
         try:
-            statements = self._add_journal(driver, statements, journal)
+            if journal:
+                statements = self._add_journal(driver, statements, journal)
         except psycopg.Error as error:
             self._note_failure(error, invocation)
             raise
@@ -248,15 +252,15 @@ class JoinedTransactions(Transactions):
         opening: list[str] = []
         # If the opening fails, this unit runs again as a duplicate, which must not fail in the same way.
         if following and invocation:
-            opening = self._opening(following)
+            opening = self._opening(driver, following)
         returned = invocation.loan.returned if invocation else None
-        rows = 0
+        inserted = None
         try:
             if returned:
                 ending = "COMMIT AND CHAIN" if following else "COMMIT"
-                rows = self._commit_with(driver, statements, returned, [ending, *opening])
+                inserted = self._commit_with(driver, statements, returned, ending, opening)
             elif following:
-                rows = self._commit_and_chain(driver, statements, opening)
+                inserted = self._commit_and_chain(driver, statements, opening)
             else:
                 self._call(driver.commit, *statements)
         except psycopg.Error as error:
@@ -267,22 +271,28 @@ class JoinedTransactions(Transactions):
             return
         self._is_open = True
         self._is_chained = True
-        self._begun = _Begun(following, InsertResult(rows)) if opening else None
+        self._begun = None if inserted is None else _Begun(following, inserted)
 
-    def _commit_and_chain(self, driver: Driver, closing: list[str], opening: list[str]) -> int:
-        """Return the row count of the last statement."""
+    def _commit_and_chain(self, driver: Driver, closing: list[str], opening: list[str]) -> InsertResult | None:
+        """Return the result of the ledger insert, if there is an `opening`."""
+        script = [*closing, "COMMIT AND CHAIN", *opening]
         try:
-            return self._call(driver.send, *closing, "COMMIT AND CHAIN", *opening)
+            if opening and driver.uses_libpq:
+                return _insert_result(self._call(driver.send_for_results, *script))
+            rows = self._call(driver.send, *script)
         except psycopg.Error as error:
             if opening and driver.is_in_transaction and errors.sqlstate(error) not in _RELEASE_ERRORS:
                 self._release(discard=True)  # drivers do not say which statement failed, so the commit is in doubt
             raise
+        return InsertResult(rows) if opening else None
 
-    def _commit_with(self, driver: Driver, closing: list[str], returned: Returned, ending: list[str]) -> int:
-        """Execute the handler's statement before `ending`, which starts with the commit. Return the last row count."""
-        results, error = driver.call(driver.send_with, closing, returned.bound, ending)
+    def _commit_with(
+        self, driver: Driver, closing: list[str], returned: Returned, commit: str, opening: list[str]
+    ) -> InsertResult | None:
+        """Like `_commit_and_chain`, with the handler's statement before `commit`."""
+        results, error = driver.call(driver.send_with, closing, returned.bound, [commit, *opening])
         if error is None:
-            return results[-1].ntuples
+            return _insert_result(results) if opening else None
         if len(results) > len(closing) + 1:  # the error follows the commit, and is not this unit's failure
             self._release(discard=True)
         raise error
@@ -310,12 +320,19 @@ class JoinedTransactions(Transactions):
         if invocation:
             invocation.loan.failure = error
 
-    def _opening(self, unit: Unit) -> list[str]:
-        """Return the statements that prepare a single event. The last one's row count is the `InsertResult`."""
+    def _opening(self, driver: Driver, unit: Unit) -> list[str]:
+        """Return the statements that prepare a single event.
+
+        With libpq, `_insert_result` reads their `InsertResult`. Otherwise it is the last one's row count.
+        """
         insert = first_statement(self._ledger, unit, self._lock_wait.seconds)
         if insert is None:
             return []
-        opening = [*self._attempt_record(unit), *self._scripts.script(insert, FIRST_SAVEPOINT)]
+        opening = self._attempt_record(unit)
+        if driver.uses_libpq:
+            opening += [*self._scripts.insert(insert), FIRST_SAVEPOINT]
+        else:
+            opening += self._scripts.script(insert, FIRST_SAVEPOINT)
         if "".join(opening).isascii():  # an encoding error would reject the whole script, with the commit
             return opening
         self._scripts.end_chain()
@@ -420,3 +437,11 @@ class JoinedTransactions(Transactions):
             raise
         except Exception as error:
             raise errors.as_psycopg(error, is_connected=not driver.is_closed) from error
+
+
+def _insert_result(results: Sequence[PGresult]) -> InsertResult:
+    """Read the results of statements that end with a ledger insert and `FIRST_SAVEPOINT`."""
+    insert = results[-2]
+    if not insert.ntuples:
+        return InsertResult.DUPLICATE
+    return InsertResult(int(insert.get_value(0, 0) or b""))

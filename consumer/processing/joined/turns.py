@@ -31,23 +31,22 @@ _enclosing: ContextVar[frozenset[_Turn]] = ContextVar("enclosing_turns", default
 
 
 class Turns:
-    """The views whose transactions have written or locked.
+    """The views whose transactions have written or locked."""
 
-    Args:
-        switch_to: Raises if the event has failed, and calls `confirm` if another view's latest query has written.
-    """
-
-    def __init__(self, driver: Driver, switch_to: Callable[[object], None]) -> None:
+    def __init__(self, driver: Driver) -> None:
         self._driver = driver
-        self._switch_to = switch_to
         self._turns: dict[object, _Turn] = {}
         self._reserved: dict[object, _Turn] = {}  # for the view of the latest query
 
-    def take(self, view: object) -> bool:
-        """Wait for the other transactions to end, without ``driver.lock``. Return False after a timeout."""
+    def take(self, view: object, switch_to: Callable[[object], None]) -> bool:
+        """Wait for the other transactions to end, without ``driver.lock``. Return False after a timeout.
+
+        Args:
+            switch_to: Raises if the event has failed, and calls `confirm` if another view's latest query has written.
+        """
         waiting_for = None
         deadline = 0.0
-        while view not in self._turns and (other := self._try(view)):
+        while view not in self._turns and (other := self._try(view, switch_to)):
             if other is not waiting_for:
                 waiting_for = other
                 deadline = clock.monotonic() + _WAIT_SECONDS
@@ -61,7 +60,7 @@ class Turns:
         self._reserved = {}
         if view in self._turns:
             return True
-        if self._blocker():
+        if self._turns and self._blocker():
             return False
         self._reserved[view] = turn = _Turn()
         _enclosing.set(frozenset([*self._turns.values(), turn]))
@@ -74,10 +73,10 @@ class Turns:
         self._turns.pop(view, None)
         self._reserved.pop(view, None)
 
-    def _try(self, view: object) -> _Turn | None:
+    def _try(self, view: object, switch_to: Callable[[object], None]) -> _Turn | None:
         """Take a turn, or return the one to wait for."""
         with self._driver.lock:
-            self._switch_to(view)
+            switch_to(view)
             if view in self._turns:  # its own query was confirmed
                 return None
             if other := self._blocker():

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass
+from typing import Any
 
 import psycopg
 
@@ -19,6 +20,8 @@ _RAISE_ABORTED = """DO $$ BEGIN RAISE in_failed_sql_transaction USING
     MESSAGE = 'current transaction is aborted, commands ignored until end of transaction block'; END $$"""
 _RAISE_NO_TRANSACTION = """DO $$ BEGIN RAISE no_active_sql_transaction USING
     MESSAGE = 'savepoints can only be used in transaction blocks'; END $$"""
+#: The result of `View.execute_alone` if it has not executed the statement.
+NOT_ALONE = object()
 
 
 class NeedsTurn(Exception):
@@ -81,14 +84,15 @@ class View(Proxy):
         return self.autocommit and not (self._state.is_explicit or self._state.is_in_script)
 
     def commit(self) -> None:
-        self.raise_postponed()
+        if self._postponed:
+            self.raise_postponed()
         if self in self.loan.unfinished:
             with self.loan.driver.lock:
                 self.loan.check()
                 self._commit()
 
     def rollback(self) -> None:
-        if not self._state.is_aborted:
+        if (self._is_in_pipeline or self._postponed) and not self._state.is_aborted:
             self._sync()
         if self in self.loan.unfinished and not self.loan.has_ended:
             with self.loan.driver.lock:
@@ -129,7 +133,7 @@ class View(Proxy):
             return False
         with loan.driver.lock:
             loan.check()
-            if loan.unfinished or loan.may_hold_session_locks or loan.savepoints.is_bypassed or self._must_not_write():
+            if loan.unfinished or not loan.is_alone or self._must_not_write():
                 return False
             bound = loan.driver.bind(query, parameters)
             if bound is None:
@@ -178,6 +182,45 @@ class View(Proxy):
             if self._commits_each_statement:
                 end()
 
+    def execute_alone(self, statement: ParsedSql, execute: Callable[..., object], *arguments: Any) -> object:
+        """Call `execute` for a plain statement, if no other work has executed any. Otherwise return `NOT_ALONE`.
+
+        This is `executing` without the steps that have nothing to do in that case.
+        """
+        loan = self.loan
+        driver = loan.driver
+        with driver.lock:
+            work = loan.unfinished.get(self) or Work()
+            if not loan.is_alone or loan.lone_work not in (None, work) or work.parent:
+                return NOT_ALONE
+            if loan.returned or self._is_in_pipeline or self._must_not_write():
+                return NOT_ALONE
+            loan.check()
+            effect = statement.effect
+            if not statement.calls.isdisjoint(loan.catalog.writing_functions):
+                effect = Effect.WRITE
+            loan.unfinished[self] = work
+            loan.lone_work = work
+            if work.effect is Effect.NONE:  # otherwise it has its turn
+                loan.turns.reserve(self)
+                if effect:
+                    loan.turns.confirm()
+            try:
+                with driver.handler_watch:
+                    result = execute(*arguments)
+                if loan.replies.is_idle(driver):
+                    raise loan.fail_unrecognized(statement.summary, "COMMIT or ROLLBACK")
+            except BaseException as error:
+                self._note_error(work, effect, statement, error)
+                raise
+            if loan.is_alone:
+                work.add(effect, statement.summary)
+            else:  # another task has taken the driver's connection meanwhile
+                loan.savepoints.record(work, effect, statement.summary)
+            if self.autocommit and self._commits_each_statement:
+                self._commit()
+            return result
+
     @contextmanager
     def executing(self, statement: ParsedSql, effect: Effect = Effect.NONE) -> Iterator[None]:
         """The context of a statement that has at least `effect`."""
@@ -188,7 +231,7 @@ class View(Proxy):
         if statement.calls and not statement.calls.isdisjoint(loan.catalog.writing_functions):
             effect = Effect.WRITE
         may_lock = effect is Effect.WRITE or (statement.effect is Effect.STATE and not statement.session_settings)
-        if may_lock and not loan.turns.take(self):
+        if may_lock and not loan.turns.take(self, loan.switch_to):
             raise loan.fail(
                 f"a task's statement ({statement.summary}) timed out waiting for another task's transaction to end. "
                 "A handler's tasks write one transaction at a time: commit before waiting for another task"
@@ -223,18 +266,21 @@ class View(Proxy):
                 if settings:
                     work.settings = loan.settings.adopt(settings)
             except BaseException as error:
-                if loan.driver.is_aborted_by(error):
-                    self._abort(work, error)
-                else:  # executemany may have stopped halfway
-                    loan.savepoints.record(work, effect, statement.summary)
-                if self._commits_each_statement:
-                    self._rollback()
+                self._note_error(work, effect, statement, error)
                 raise
             if is_contested and loan.savepoints.undo_if_written():
                 raise NeedsTurn
             loan.savepoints.record(work, effect, statement.summary)
             if self._commits_each_statement:
                 self._commit()
+
+    def _note_error(self, work: Work, effect: Effect, statement: ParsedSql, error: BaseException) -> None:
+        if self.loan.driver.is_aborted_by(error):
+            self._abort(work, error)
+        else:  # executemany may have stopped halfway
+            self.loan.savepoints.record(work, effect, statement.summary)
+        if self._commits_each_statement:
+            self._rollback()
 
     def _refusal(self, statement: ParsedSql) -> str:
         """Return SQL that raises the error with which PostgreSQL would refuse the statement, if it would."""
@@ -309,9 +355,10 @@ class View(Proxy):
         self._end(self.loan.undo)
 
     def _end(self, finish: Callable[[Work], None]) -> None:
-        if (work := self.work) is None:
+        if (work := self.loan.unfinished.get(self)) is None:
             return
-        self._release_down_to(work.root)
+        if work.parent:
+            self._release_down_to(work.root)
         try:
             finish(work.root)
         finally:

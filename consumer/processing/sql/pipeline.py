@@ -108,8 +108,8 @@ class Pipeline:
                 self._prepared[key] = name
         return results, error
 
-    def execute_script(self, text: str) -> PGresult:
-        """Execute statements without parameters as one simple query. Return the last result, or raise its error."""
+    def execute_script(self, text: str) -> list[PGresult]:
+        """Execute statements without parameters as one simple query. Return their results, or raise the error."""
         replies: list[PGresult] = []
         try:
             encoding = "ascii" if text.isascii() else self._raw.info.encoding
@@ -123,7 +123,7 @@ class Pipeline:
         for reply in replies:
             if reply.status == _ERROR:
                 raise self._error(reply)
-        return replies[-1]
+        return replies
 
     def deallocate(self) -> None:
         """Drop the prepared statements. Call this after psycopg's rollback, which may or may not have dropped them."""

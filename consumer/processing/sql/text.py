@@ -112,6 +112,13 @@ class ParsedSql:
     takes_session_lock: bool = False
     unlocks: bool = False
 
+    @property
+    def is_plain(self) -> bool:
+        """Whether `effect` and `calls` describe all that it does to the transaction and the session."""
+        if self.control or self.parts or self.local_settings or self.session_settings:
+            return False
+        return not (self.dropped_at_commit or self.takes_session_lock or self.unlocks)
+
 
 def text_of(query: Any, cursor: Any) -> str:
     """Return the SQL of anything that a psycopg or psycopg2 cursor executes."""

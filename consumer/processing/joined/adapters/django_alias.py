@@ -164,7 +164,7 @@ class _DjangoScope(Scope):
             "on_commit": partial(self._on_commit, wrapper.on_commit),
             "run_and_clear_commit_hooks": self._defer_commit_hooks,
         }  # fmt: skip
-        self._replaced = replaced
+        self._replaced = list(replaced)
         self._original = {name: vars(wrapper)[name] for name in replaced & vars(wrapper).keys()}
         vars(wrapper).update(replaced)
         wrapper.inc_thread_sharing()  # for the async ORM
@@ -177,9 +177,10 @@ class _DjangoScope(Scope):
             open_blocks = wrapper.atomic_blocks
             wrapper.dec_thread_sharing()
             _reset_extension(wrapper)
+            attributes = vars(wrapper)
             for name in self._replaced:
-                del vars(wrapper)[name]
-            vars(wrapper).update(self._original)
+                del attributes[name]
+            attributes.update(self._original)
             if self._outer:
                 self._outer.end_call(open_blocks, error, is_doomed=self.loan.failure is not None)
             if self._leave_hook:

@@ -23,7 +23,7 @@ from consumer.processing.joined import database, leftovers
 from consumer.processing.joined.adapters.sqlalchemy_pool import Checkouts, DivertedPool, PooledView
 from consumer.processing.joined.adapters.sqlalchemy_sessions import TrackedSession
 from consumer.processing.joined.adapters.sqlalchemy_text import driver_sql
-from consumer.processing.joined.database import Database, Scope, active_scope
+from consumer.processing.joined.database import Database, Scope, current_scope
 from consumer.processing.joined.drivers import DRIVERS, Driver
 from consumer.processing.joined.greenlets import in_greenlet
 from consumer.processing.joined.loan import Hook, Loan, is_separate
@@ -194,6 +194,7 @@ class _EngineScope(Scope):
         self.loan = loan
         self.checkouts = checkouts
         self.session = None
+        self.needs_closing = False
         self.sessions: dict[Session, TrackedSession] = {}
         self.unflushed: set[Session] = set()  # when the handler returned; a teardown function may still commit them
         self.separate_writes: dict[Any, str] = {}  # by transaction
@@ -227,7 +228,10 @@ class _EngineScope(Scope):
 
     def _end_loan(self) -> None:
         """Release the Sessions that are still in a transaction, and end the loan even if that fails."""
-        unfinished = [each for session, each in self.sessions.items() if each.is_ours and session.in_transaction()]
+        unfinished = []
+        for session, tracked in self.sessions.items():
+            if session.in_transaction() and tracked.is_ours:
+                unfinished.append(tracked)
         if not unfinished:
             self.loan.end()
             return
@@ -274,6 +278,7 @@ class _EngineScope(Scope):
         if (tracked := self.sessions.get(session)) is None:
             hook_scope = partial(self.owner.own_scoped_session, close=True)
             tracked = self.sessions[session] = TrackedSession(session, self.loan, hook_scope, is_separate.get())
+            self.needs_closing = True
             tracked.is_foreign = session.bind is not None and not self.uses(session.bind.engine.pool)
         return tracked
 
@@ -282,8 +287,11 @@ class _EngineScope(Scope):
 
 
 def _scope() -> _EngineScope | None:
-    scope = active_scope()
-    return scope if isinstance(scope, _EngineScope) else None
+    """Like `active_scope`, for an engine. Each of SQLAlchemy's events calls it."""
+    scope = current_scope.get()
+    if scope is None or scope.loan.has_ended or not isinstance(scope, _EngineScope):
+        return None
+    return scope
 
 
 def _joined(session: Session) -> TrackedSession | None:
@@ -376,7 +384,7 @@ def _on_before_commit(session: Session) -> None:
     if (scope := _scope()) and (tracked := scope.sessions.get(session)):
         scope.unflushed.discard(session)
         dispatch = session.dispatch
-        tracked.before_commit([each for each in dispatch.before_commit if each is not _on_before_commit])
+        tracked.before_commit(each for each in dispatch.before_commit if each is not _on_before_commit)
         dispatch.after_commit.for_modify(dispatch).__class__ = _AfterCommit
         if dispatch.after_transaction_end:
             dispatch.after_transaction_end.for_modify(dispatch).__class__ = _AfterTransactionEnd

@@ -137,6 +137,14 @@ class PooledView:
             return getattr(self._checkouts.real, name)
         return getattr(self.dbapi_connection, name)
 
+    # SQLAlchemy calls these in every transaction, and `__getattr__` is slow.
+
+    def cursor(self, *arguments: Any, **options: Any) -> Any:
+        return self.dbapi_connection.cursor(*arguments, **options)
+
+    def commit(self) -> None:
+        self.dbapi_connection.commit()
+
     @property
     def driver_connection(self) -> Any:
         connection = self.dbapi_connection

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import operator
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from contextlib import AbstractContextManager
 from contextvars import Context, copy_context
 from functools import cached_property, partial
@@ -85,11 +85,11 @@ class TrackedSession:
         if self._initial is None and self._session.dispatch.after_commit:
             self._initial = containers_of(self._session)
 
-    def before_commit(self, listeners: Listeners) -> None:
+    def before_commit(self, listeners: Iterable[Callable[..., None]]) -> None:
         """Prepare for a commit, whose other ``before_commit`` listeners are `listeners`."""
         if self.pending:
             self.pending.restore_state()
-            self._warn_of_repeated_work(listeners)
+            self._warn_of_repeated_work(list(listeners))
         self._listener_state.before_commit()
 
     def defer_after_commit(self, listeners: Listeners) -> None:

@@ -49,8 +49,14 @@ def count_prepared(app, counts):
     return count
 
 
-@pytest.mark.parametrize(("prepare_threshold", "expected"), [(5, 2), (None, 0)])
-def test_long_groups_share_prepared_statements_if_the_consumer_prepares_its_own(app, prepare_threshold, expected):
+def prepared_in_chain(app):
+    """Return how many statements a chain prepares. Only psycopg reads the insert's result without a second one."""
+    return 2 if app.driver in ("psycopg2", "asyncpg") else 1
+
+
+@pytest.mark.parametrize("prepare_threshold", [5, None])
+def test_long_groups_share_prepared_statements_if_the_consumer_prepares_its_own(app, prepare_threshold):
+    expected = prepared_in_chain(app) if prepare_threshold else 0
     counts = []
     processor = started(app, count_prepared(app, counts), prepare_threshold=prepare_threshold)
     reconnects = []
@@ -87,7 +93,7 @@ def test_a_handler_that_deallocates_statements_runs_once_and_ends_their_use(app)
     for _ in range(2):
         assert processor.process(notes()) == [APPLIED] * len(NUMBERS)
     assert calls[1:] == list(map(int, app.bank.notes)) == NUMBERS * 2
-    assert (max(counts[:10]), max(counts[10:])) == (2, 0)
+    assert (max(counts[:10]), max(counts[10:])) == (prepared_in_chain(app), 0)
 
 
 def test_a_failure_in_a_long_group_affects_only_its_event(app):
