@@ -190,8 +190,8 @@ class _Psycopg3(Driver):
             return None
 
     def send_with(self, before: Sequence[str], bound: pipeline.Statement, after: Sequence[str]) -> pipeline.Replies:
-        encode = self._pipeline.encode_text
-        return self._pipeline.execute([*map(encode, before), bound, *map(encode, after)])
+        encode = self._pipeline.encode_texts
+        return self._pipeline.execute([*encode(before), bound, *encode(after)])
 
     @property
     def is_in_transaction(self) -> bool:
@@ -278,7 +278,8 @@ class AsyncPsycopg(_Psycopg3):
         """Avoid a cursor, for the same reasons as `Psycopg.send_for_results`."""
         native = self.native
         async with native.lock:
-            native.pgconn.send_query(self._pipeline.encode_text(script).text)
+            [encoded] = self._pipeline.encode_texts([script])
+            native.pgconn.send_query(encoded)
             results: list[PGresult] = await native.wait(generators.execute(native.pgconn))
         for result in results:
             if result.status == ExecStatus.FATAL_ERROR:

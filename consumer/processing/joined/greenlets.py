@@ -61,15 +61,16 @@ def repeat_on_loop(work: Callable[[], bool]) -> None:
 
     def start() -> None:
         tasks[:] = [loop.create_task(call(), context=context.copy())]
-        tasks[-1].add_done_callback(end_if_last)
+        tasks[0].add_done_callback(end)
 
     async def call() -> None:
         if await sqlalchemy.util.greenlet_spawn(work) and clock.monotonic() < deadline:
+            finished = tasks[0]
             start()
+            finished.remove_done_callback(end)
 
-    def end_if_last(task: asyncio.Task[None]) -> None:
-        if task is tasks[-1]:
-            requests.put(None)
+    def end(_task: asyncio.Task[None]) -> None:
+        requests.put(None)
 
     loop.call_soon_threadsafe(start)
     try:
@@ -77,7 +78,7 @@ def repeat_on_loop(work: Callable[[], bool]) -> None:
             request()
     finally:
         deadline = 0.0  # after KeyboardInterrupt, no further call may start
-    tasks[-1].result()
+    tasks[0].result()
 
 
 class TaskLock(AbstractContextManager[None]):

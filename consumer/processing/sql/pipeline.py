@@ -64,12 +64,12 @@ class Pipeline:
         encoding = "ascii" if is_ascii else self._raw.info.encoding  # looking up the connection's encoding is slow
         return Statement(text.encode(encoding), [value.encode(encoding) for value in values])
 
-    def encode_text(self, text: str) -> Statement:
-        """Encode a statement without parameters."""
-        encoding = "ascii" if text.isascii() else self._raw.info.encoding
-        return Statement(text.encode(encoding))
+    def encode_texts(self, texts: Sequence[str]) -> list[bytes]:
+        """Encode statements without parameters."""
+        encoding = "ascii" if all(map(str.isascii, texts)) else self._raw.info.encoding
+        return [text.encode(encoding) for text in texts]
 
-    def execute(self, statements: Sequence[Statement]) -> Replies:
+    def execute(self, statements: Sequence[Statement | bytes]) -> Replies:
         """Return the results of the statements up to the first error, and that error. The rest are not executed."""
         pgconn = self._raw.pgconn
         replies: list[PGresult] = []
@@ -78,7 +78,12 @@ class Pipeline:
         try:
             with self._watch:
                 pgconn.enter_pipeline_mode()
-                for text, values, types, formats in statements:
+                for statement in statements:
+                    if isinstance(statement, bytes):
+                        pgconn.send_query_params(statement, None)
+                        requests.append("execute")
+                        continue
+                    text, values, types, formats = statement
                     name = self._prepared.get((text, types))
                     if name is None and values and self._prepares and len(self._prepared) < _MAX_PREPARED:
                         name = self._unused_name(requests)
