@@ -94,14 +94,21 @@ def test_error_of_the_next_ledger_insert_is_not_the_handlers(app, bank):
     assert (bank.notes, bank.failures) == (["a", "b"], [])
 
 
-def test_application_may_deallocate_between_fetches(app, bank):
+def test_application_may_deallocate_between_fetches(app, bank, monkeypatch):
+    calls = []
+
+    def counted(body):
+        calls.append(body)
+        return Execute(ADD_RAW, [body])
+
+    monkeypatch.setitem(FORMS, "raw", counted)
     process, _ = noting(app, "raw")
     process("a")
     process("b")
     with app.engine.begin() as connection:
         connection.exec_driver_sql("DEALLOCATE ALL")
     assert process("c") == ["applied"]
-    assert (bank.notes, bank.failures) == ([*"abc"], [])
+    assert bank.notes == calls == [*"abc"]
 
 
 def test_typed_parameters_are_converted(app, bank):
