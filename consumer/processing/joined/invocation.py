@@ -44,7 +44,7 @@ class JoinedInvocation:
 
     Args:
         engine: The consumer's own engine, with which writes that bypass the application's database are recognized.
-        sends_returned: The caller sends `Loan.returned` with the commit.
+        commits: The caller will really commit, and will send `Loan.returned` with that commit.
     """
 
     def __init__(
@@ -54,9 +54,11 @@ class JoinedInvocation:
         loan: Loan,
         engine: sqlalchemy.Engine | None,
         *,
-        sends_returned: bool = False,
+        commits: bool = False,
     ) -> None:
-        self._sends_returned = sends_returned
+        # A timeout and a wrapper must cover all of the handler's work.
+        is_covered = handler.timeout_seconds is not None or handler.around is not None
+        self._leaves_work_to_commit = commits and loan.driver.uses_libpq and not is_covered
         self._handler = handler
         self._engine = engine
         self.loan = loan
@@ -180,17 +182,22 @@ class JoinedInvocation:
             result = None
         elif result is not None:
             refuse_unexecuted(result)
-        if self._raw:
-            self._raw.commit()
-        if self._scope.session is not None:
-            self._scope.commit_session()
+        self.loan.is_last_commit = self._leaves_work_to_commit
+        try:
+            if self._raw:
+                self._raw.commit()
+            if self._scope.session is not None:
+                self._scope.commit_session()
+        finally:
+            self.loan.is_last_commit = False
         return result
 
     def _execute_last(self, last: Execute) -> None:
         target = self._raw or self._scope.session
         if not hasattr(target, "execute"):
             raise HandlerMisuse("the handler returned an Execute, which needs a session or raw=True")
-        if not self._may_hold_back(last):
+        has_row_counts = not (self._raw or isinstance(last.parameters, Mapping))  # SQLAlchemy checks those of a list
+        if has_row_counts or not self._leaves_work_to_commit:
             execute(last, target)
             return
         if self._raw:
@@ -207,14 +214,6 @@ class JoinedInvocation:
             execute(last, target)
         finally:
             self.loan.may_hold_back = False
-
-    def _may_hold_back(self, last: Execute) -> bool:
-        handler = self._handler
-        if handler.timeout_seconds is not None or handler.around:  # both must cover the statement
-            return False
-        if not (handler.raw or isinstance(last.parameters, Mapping)):  # SQLAlchemy checks the row counts of a list
-            return False
-        return self._sends_returned and self.loan.driver.uses_libpq
 
     def _call_hook(self, hook: Hook) -> None:
         current_attempt.set(None)  # a hook has a copy of the handler's context, but is not a leftover

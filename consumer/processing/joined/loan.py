@@ -68,6 +68,7 @@ class Loan:
         may_hold_session_locks: A statement has named a function that takes a session advisory lock.
         may_hold_back: The next statement is the handler's `Execute`, and may become `returned`.
         returned: The statement that waits for the event's commit.
+        is_last_commit: The consumer is committing for a handler that has returned, and the event's commit follows.
     """
 
     def __init__(self, driver: Driver, catalog: Catalog, *, depth: int, schema: str = "") -> None:
@@ -90,6 +91,7 @@ class Loan:
         self.may_hold_session_locks = False
         self.may_hold_back = False
         self.returned: Returned | None = None
+        self.is_last_commit = False
         self._isolation: str | None = None
 
     @cached_property
@@ -168,6 +170,8 @@ class Loan:
             self._send(*(f"DROP TABLE IF EXISTS pg_temp.{name} CASCADE" for name in transaction.dropped_at_commit))
             self.savepoints.cover(transaction, Effect.WRITE)
         if transaction.effect < Effect.POSSIBLE_WRITE or not self.catalog.constraint_check:
+            return
+        if self.is_alone and self.is_last_commit:  # the event's commit makes the same check, under the same settings
             return
         if not self.is_alone:
             self.savepoints.switch_to(transaction)

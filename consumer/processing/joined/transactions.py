@@ -205,7 +205,7 @@ class JoinedTransactions(Transactions):
             self._first_savepoints += 1
         driver.is_reused = True
         loan = Loan(driver, catalog, depth=self._first_savepoints, schema=self._ledger.schema)
-        self._invocation = JoinedInvocation(handler, self._database(), loan, self._gateway.engine, sends_returned=True)
+        self._invocation = JoinedInvocation(handler, self._database(), loan, self._gateway.engine, commits=True)
         return self._invocation
 
     def trial_invocation(self, handler: Registered) -> JoinedInvocation:

@@ -9,6 +9,7 @@ from sqlalchemy import Text, TypeDecorator, bindparam, insert, text
 from sqlalchemy.event import listen
 
 from consumer import Execute
+from consumer.processing.joined.loan import Loan
 from tests.consumer.processing.application import Application, error, processor, run
 from tests.support.bank import ADD_NOTE, ADD_ORPHAN, CREDIT, Note, delivery
 
@@ -80,6 +81,19 @@ def test_deferred_constraint_fails_only_its_own_event(app, bank):
     orphan = Execute(text("INSERT INTO entries (wallet_id) VALUES (:id)"), {"id": 404})
     assert app.run(lambda event, session: orphan, lambda event, session: FORMS["text"]("a")) == ["retry", "applied"]
     assert "ForeignKeyViolation" in error(bank)
+
+
+@pytest.mark.parametrize("driver", ["psycopg", "psycopg_async"])
+def test_the_events_commit_checks_the_constraints_of_the_handlers_session(bank, driver, monkeypatch):
+    checks = []
+    monkeypatch.setattr(Loan, "_check_constraints", lambda *_: checks.append(1))
+
+    def orphan(event, session):
+        getattr(session, "sync_session", session).execute(ADD_ORPHAN)
+
+    outcomes = Application(bank, driver).run(orphan, lambda event, session: FORMS["text"]("a"))
+    assert (outcomes, checks) == (["retry", "applied"], [])
+    assert bank.failures == [("ForeignKeyViolation", 1)]
 
 
 def test_error_of_the_next_ledger_insert_is_not_the_handlers(app, bank):
