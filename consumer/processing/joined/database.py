@@ -63,10 +63,12 @@ class Scope(AbstractContextManager[None]):
 
     Attributes:
         session: What `open_session` returned, in its synchronous form.
+        needs_closing: `close` has something to do.
     """
 
     loan: Loan
     session: Any
+    needs_closing = True
 
     @abstractmethod
     def open_session(self, handler: Registered) -> Any:
@@ -74,6 +76,10 @@ class Scope(AbstractContextManager[None]):
 
     def commit_session(self) -> None:
         """Commit `session` if it is a Session in a transaction. Django commits by itself."""
+
+    def driver_sql(self, statement: object) -> str | None:
+        """Return SQL for the driver that has the same effect as executing `statement` in `session`, if there is any."""
+        return None
 
     @abstractmethod
     def separate(self) -> AbstractContextManager[object]:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import threading
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from contextlib import AbstractContextManager, closing, suppress
 from functools import cached_property
 from typing import Any, TypeVar
@@ -13,8 +13,11 @@ from typing import Any, TypeVar
 import psycopg
 import sqlalchemy
 from psycopg import generators
+from psycopg.abc import PQGen
 from psycopg.pq import ExecStatus, TransactionStatus
+from psycopg.pq.abc import PGresult
 from psycopg.rows import tuple_row
+from psycopg.waiting import Wait
 
 from consumer.ledger.bound_values import as_parameters, as_settings
 from consumer.ledger.statements import uncached
@@ -32,6 +35,7 @@ Row = tuple[Any, ...]
 _CANCEL_SECONDS = 2.0
 #: A longer statement carries rows as literals. A statement cache would keep 100 of them, in the client and the server.
 _MAX_CACHED_CHARACTERS = 8192
+_IN_TRANSACTION = (TransactionStatus.INTRANS, TransactionStatus.INERROR)
 
 timeouts.never_interrupt(pipeline.__file__)
 
@@ -46,6 +50,7 @@ class Driver:
 
     Attributes:
         is_reused: The connection was used before, so an error on it does not prove an outage.
+        uses_libpq: It implements `bind`, `send_with` and `send_for_results`.
         is_in_test: A test's transaction was already open.
         lock: Held for each operation of the application, because its tasks and threads share the connection.
         watch, handler_watch: The contexts of the consumer's statements and of the handler's.
@@ -55,6 +60,7 @@ class Driver:
     is_reused = False
     is_in_test = False
     is_postgresql = True
+    uses_libpq = False
     watch_class: type[Watch] = Psycopg2Watch
 
     def __init__(self, connection: Any, release: Callable[[bool], None]) -> None:
@@ -102,6 +108,18 @@ class Driver:
         self.send(storing)
         return self.query(statement)
 
+    def bind(self, query: str, parameters: Any) -> pipeline.Statement | None:
+        """Encode a statement of the application for `send_with`. Return None if only a cursor can execute it."""
+        raise NotImplementedError
+
+    def send_with(self, before: Sequence[str], bound: pipeline.Statement, after: Sequence[str]) -> pipeline.Replies:
+        """Execute `bound` between other statements, in one round trip and in an open transaction."""
+        raise NotImplementedError
+
+    def send_for_results(self, *statements: str) -> list[PGresult]:
+        """Like `send` in an open transaction, but return the result of each statement."""
+        raise NotImplementedError
+
     def commit(self, *closing: str) -> None:
         """Execute the `closing` statements, and commit unless one of them fails."""
         if closing:
@@ -121,7 +139,7 @@ class Driver:
     @property
     def is_in_transaction(self) -> bool:
         """Whether a transaction is open, even an aborted one."""
-        return self.native.info.transaction_status in (TransactionStatus.INTRANS, TransactionStatus.INERROR)
+        return self.native.info.transaction_status in _IN_TRANSACTION
 
     def is_aborted_by(self, error: BaseException) -> bool:
         """Whether the server may have aborted the transaction, as opposed to the driver refusing a statement."""
@@ -151,23 +169,53 @@ class Driver:
             shut_down(self.watch.fileno())
 
 
-class Psycopg(Driver):
-    """psycopg 3. The application's cursor class and row factory are bypassed."""
+class _Psycopg3(Driver):
+    """What the synchronous and the asynchronous connections of psycopg 3 have in common."""
 
+    uses_libpq = True
     watch_class = Watch
+    pipeline_class = pipeline.BorrowedPipeline
+
+    @cached_property
+    def _pipeline(self) -> pipeline.BorrowedPipeline:
+        return self.pipeline_class(self.native, self.handler_watch)
+
+    def bind(self, query: str, parameters: Any) -> pipeline.Statement | None:
+        # A subclass may bind parameters differently, or trace statements.
+        if self.native.cursor_factory not in (psycopg.Cursor, psycopg.AsyncCursor):
+            return None
+        try:
+            return pipeline.bind(self.native, query, parameters)
+        except psycopg.Error:  # the cursor raises it again, where the application's library expects it
+            return None
+
+    def send_with(self, before: Sequence[str], bound: pipeline.Statement, after: Sequence[str]) -> pipeline.Replies:
+        encode = self._pipeline.encode_texts
+        return self._pipeline.execute([*encode(before), bound, *encode(after)])
+
+    @property
+    def is_in_transaction(self) -> bool:
+        return self.native.pgconn.transaction_status in _IN_TRANSACTION
+
+    def rollback(self) -> None:
+        self._pipeline.forget_prepared()
+        super().rollback()
+
+
+class Psycopg(_Psycopg3):
+    """psycopg 3. The application's cursor class and row factory are bypassed."""
 
     def send(self, *statements: str) -> int:
         if self.native.pgconn.transaction_status == TransactionStatus.IDLE and not self.native.autocommit:
             statements = pipeline.begin_statement(self.native), *statements
+        return self.send_for_results(*statements)[-1].ntuples
+
+    def send_for_results(self, *statements: str) -> list[PGresult]:
         # A cursor is slower, and discards the connection's prepared statements when it sees a rollback.
-        return self._pipeline.execute_script("; ".join(statements)).ntuples
+        return self._pipeline.execute_script("; ".join(statements))
 
     def commit(self, *closing: str) -> None:
         self.send(*closing, "COMMIT")
-
-    @cached_property
-    def _pipeline(self) -> pipeline.Pipeline:
-        return pipeline.Pipeline(self.native)
 
     def query(self, text: str) -> list[Row]:
         with uncached(self.native):
@@ -183,13 +231,34 @@ class Psycopg(Driver):
         timeouts.cancel_statement(self.native)
 
 
-class AsyncPsycopg(Driver):
+class _AsyncPipeline(pipeline.BorrowedPipeline):
+    """Waits on the event loop, from a greenlet."""
+
+    _raw: Any
+
+    def _close(self) -> None:
+        sqlalchemy.util.await_only(self._raw.close())
+
+    def _wait(self, *, has_unsent: bool) -> None:
+        sqlalchemy.util.await_only(self._raw.wait(_wait_once(Wait.RW if has_unsent else Wait.R)))
+
+
+def _wait_once(events: Wait) -> PQGen[None]:
+    yield events
+
+
+class AsyncPsycopg(_Psycopg3):
     """psycopg 3 under SQLAlchemy's async adapter."""
 
     is_async = True
-    watch_class = Watch
+    pipeline_class = _AsyncPipeline
 
     def send(self, *statements: str) -> int:
+        if self.is_in_transaction:
+            return self.send_for_results(*statements)[-1].ntuples
+        return _last_row_count(sqlalchemy.util.await_only(self.native.execute("; ".join(statements), prepare=False)))
+
+    def send_for_results(self, *statements: str) -> list[PGresult]:
         return sqlalchemy.util.await_only(self._send("; ".join(statements)))
 
     def query(self, text: str) -> list[Row]:
@@ -205,17 +274,17 @@ class AsyncPsycopg(Driver):
             cursor = await psycopg.AsyncRawCursor(self.native, row_factory=tuple_row).execute(text, values)
         return await cursor.fetchall() if cursor.description else []
 
-    async def _send(self, script: str) -> int:
-        """Inside a transaction, avoid a cursor for the same reasons as `Psycopg.send`."""
+    async def _send(self, script: str) -> list[PGresult]:
+        """Avoid a cursor, for the same reasons as `Psycopg.send_for_results`."""
         native = self.native
-        if native.pgconn.transaction_status not in (TransactionStatus.INTRANS, TransactionStatus.INERROR):
-            return _last_row_count(await native.execute(script, prepare=False))
         async with native.lock:
-            native.pgconn.send_query(script.encode(native.info.encoding))
-            results = await native.wait(generators.execute(native.pgconn))
-        if failed := next((result for result in results if result.status == ExecStatus.FATAL_ERROR), None):
-            raise psycopg.errors.error_from_result(failed, encoding=native.info.encoding)
-        return int(results[-1].ntuples)
+            [encoded] = self._pipeline.encode_texts([script])
+            native.pgconn.send_query(encoded)
+            results: list[PGresult] = await native.wait(generators.execute(native.pgconn))
+        for result in results:
+            if result.status == ExecStatus.FATAL_ERROR:
+                raise psycopg.errors.error_from_result(result, encoding=native.info.encoding)
+        return results
 
 
 class Asyncpg(Driver):

@@ -5,9 +5,10 @@ from __future__ import annotations
 import asyncio
 import contextvars
 import queue
+from collections import deque
 from collections.abc import Callable
 from concurrent.futures import Future
-from contextlib import AbstractContextManager, suppress
+from contextlib import AbstractContextManager
 from typing import Any, TypeVar
 
 import sqlalchemy
@@ -56,19 +57,20 @@ def repeat_on_loop(work: Callable[[], bool]) -> None:
     deadline = clock.monotonic() + _REPEAT_SECONDS
     requests: _Requests = queue.SimpleQueue()
     context.run(_requests.set, requests)
-    tasks: list[asyncio.Task[None]] = []
+    tasks: list[asyncio.Task[None]] = []  # only the latest, because a task's context keeps its sessions in memory
 
     def start() -> None:
-        tasks.append(loop.create_task(call(), context=context.copy()))
-        tasks[-1].add_done_callback(end_if_last)
+        tasks[:] = [loop.create_task(call(), context=context.copy())]
+        tasks[0].add_done_callback(end)
 
     async def call() -> None:
         if await sqlalchemy.util.greenlet_spawn(work) and clock.monotonic() < deadline:
+            finished = tasks[0]
             start()
+            finished.remove_done_callback(end)
 
-    def end_if_last(task: asyncio.Task[None]) -> None:
-        if task is tasks[-1]:
-            requests.put(None)
+    def end(_task: asyncio.Task[None]) -> None:
+        requests.put(None)
 
     loop.call_soon_threadsafe(start)
     try:
@@ -76,26 +78,36 @@ def repeat_on_loop(work: Callable[[], bool]) -> None:
             request()
     finally:
         deadline = 0.0  # after KeyboardInterrupt, no further call may start
-    tasks[-1].result()
+    tasks[0].result()
 
 
 class TaskLock(AbstractContextManager[None]):
-    """An asyncio lock for code in greenlets."""
+    """A fair lock for code in greenlets on one event loop. A free lock costs no call of asyncio."""
 
     def __init__(self) -> None:
-        self._lock = asyncio.Lock()
-        self._waiters = 0
+        self._is_held = False
+        self._waiters: deque[asyncio.Future[None]] = deque()
 
     def __enter__(self) -> None:
-        if not (self._lock.locked() or self._waiters):  # it cannot suspend, so save the switches between greenlets
-            with suppress(StopIteration):
-                self._lock.acquire().send(None)
-            return
-        self._waiters += 1
-        try:
-            sqlalchemy.util.await_only(self._lock.acquire())
-        finally:
-            self._waiters -= 1
+        if self._is_held:
+            sqlalchemy.util.await_only(self._wait())
+        self._is_held = True
 
     def __exit__(self, *_: object) -> None:
-        self._lock.release()
+        while self._waiters:
+            waiter = self._waiters.popleft()
+            if not waiter.cancelled():
+                waiter.set_result(None)  # the lock stays held, and now belongs to that task
+                return
+        self._is_held = False
+
+    async def _wait(self) -> None:
+        waiter = asyncio.get_running_loop().create_future()
+        self._waiters.append(waiter)
+        try:
+            await waiter
+        except BaseException:
+            waiter.cancel()
+            if not waiter.cancelled():  # it had already been given the lock
+                self.__exit__()
+            raise

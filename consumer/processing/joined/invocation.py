@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from functools import partial
 from typing import Any, TypeVar
 
@@ -38,9 +38,16 @@ _NO_SAVEPOINT = "3B001"
 
 
 class JoinedInvocation:
-    """Calls a handler once, and lends it the connection of `loan`."""
+    """Calls a handler once, and lends it the connection of `loan`.
 
-    def __init__(self, handler: Registered, database: Database, loan: Loan) -> None:
+    Args:
+        commits: The caller will really commit, and will send `Loan.returned` with that commit.
+    """
+
+    def __init__(self, handler: Registered, database: Database, loan: Loan, *, commits: bool = False) -> None:
+        # A timeout and a wrapper must cover all of the handler's work.
+        is_covered = handler.timeout_seconds is not None or handler.around is not None
+        self._leaves_work_to_commit = commits and loan.driver.uses_libpq and not is_covered
         self._handler = handler
         self.loan = loan
         self._scope = database.lend(loan)
@@ -88,8 +95,12 @@ class JoinedInvocation:
             hooks = self.loan.hooks
         elif committed is False:
             hooks = self._scope.rollback_hooks()
-        steps = [partial(outside_loop, hook.context.run, self._call_hook, hook) for hook in hooks]
-        return call_each([*steps, partial(self._scope.close, committed=committed)])
+        steps: list[Callable[[], object]] = []
+        for hook in hooks:
+            steps.append(partial(outside_loop, hook.context.run, self._call_hook, hook))
+        if self._scope.needs_closing:
+            steps.append(partial(self._scope.close, committed=committed))
+        return call_each(steps)
 
     def _hides_conflict(self, error: Exception) -> bool:
         """Whether a serialization failure has doomed the transaction, but the handler's error does not show it."""
@@ -124,6 +135,8 @@ class JoinedInvocation:
             self.loan.keep_settings()  # the wrapper's, which are meant for the whole call
         if handler.asynchronous:
             return self._call_async(partial(handler.function, *arguments))
+        if handler.timeout_seconds is None:
+            return self._finish(handler.function(*arguments))
         return timeouts.within(
             handler.timeout_seconds, lambda: self._finish(handler.function(*arguments)), self.loan.driver, self._overdue
         )
@@ -150,18 +163,42 @@ class JoinedInvocation:
 
     def _finish(self, result: object) -> object:
         if isinstance(result, Execute):
-            target = self._raw.cursor() if self._raw else self._scope.session
-            if not hasattr(target, "execute"):
-                raise HandlerMisuse("the handler returned an Execute, which needs a session or raw=True")
-            execute(result, target)
+            self._execute_last(result)
             result = None
         elif result is not None:
             refuse_unexecuted(result)
-        if self._raw:
-            self._raw.commit()
-        if self._scope.session is not None:
-            self._scope.commit_session()
+        self.loan.is_last_commit = self._leaves_work_to_commit
+        try:
+            if self._raw:
+                self._raw.commit()
+            if self._scope.session is not None:
+                self._scope.commit_session()
+        finally:
+            self.loan.is_last_commit = False
         return result
+
+    def _execute_last(self, last: Execute) -> None:
+        target = self._raw or self._scope.session
+        if not hasattr(target, "execute"):
+            raise HandlerMisuse("the handler returned an Execute, which needs a session or raw=True")
+        has_row_counts = not (self._raw or isinstance(last.parameters, Mapping))  # SQLAlchemy checks those of a list
+        if has_row_counts or not self._leaves_work_to_commit:
+            execute(last, target)
+            return
+        if self._raw:
+            if not self._raw.hold_back(last.statement, last.parameters):
+                execute(last, target)
+            return
+        if query := self._scope.driver_sql(last.statement):
+            view = LentConnection(self.loan, autocommit=True)
+            if view.hold_back(query, last.parameters):
+                return
+        target.flush()  # its statements come first, and their row counts are checked
+        self.loan.may_hold_back = True
+        try:
+            execute(last, target)
+        finally:
+            self.loan.may_hold_back = False
 
     def _call_hook(self, hook: Hook) -> None:
         current_attempt.set(None)  # a hook has a copy of the handler's context, but is not a leftover
