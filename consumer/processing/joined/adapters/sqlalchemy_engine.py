@@ -268,7 +268,7 @@ class _EngineScope(Scope):
             self.session.commit()
 
     def driver_sql(self, statement: object) -> str | None:
-        return driver_sql(statement, self.session, self.owner.engine)
+        return driver_sql(statement, self.session, self.owner.lending_engine)
 
     @contextmanager
     def separate(self) -> Iterator[None]:
