@@ -34,14 +34,14 @@ def check_connections(
 
 
 def _worker_connections(consumer: Consumer, settings: ConsumerSettings) -> int:
-    """Return the most connections of one worker. With ``database``, a handler has the application's and our own."""
+    """Return the most connections of one worker. A handler on another engine also needs one of our own."""
     own = settings.handler_connections if _uses_connections(consumer) else 0
     total = _WORKER_CONNECTIONS + own
     if isinstance(consumer, JournaledConsumer):
         total += 1  # it reads the calls of Django's tasks
     if isinstance(consumer.database, str):
         total += settings.concurrency  # Django has a connection per thread, also without a transaction
-    elif consumer.database is not None:
+    elif consumer.database is not None or any(each.asynchronous for each in consumer.application_functions):
         total += own
     return total
 
