@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 from dataclasses import replace
 from functools import partial
 from typing import Any, Self
@@ -84,12 +84,13 @@ class LentCursor(Proxy):
 
     @contextmanager
     def copy(self, query: Any, *arguments: Any, **options: Any) -> Iterator[Any]:
-        with self.connection.executing(self._parse(query)), self._real.copy(query, *arguments, **options) as copy:
-            self.connection.loan.is_copying = True
-            try:
-                yield copy
-            finally:
-                self.connection.loan.is_copying = False
+        loan = self.connection.loan
+        with ExitStack() as block:
+            block.enter_context(self.connection.executing(self._parse(query)))
+            copy = block.enter_context(self._real.copy(query, *arguments, **options))
+            loan.open_copy = block
+            block.callback(setattr, loan, "open_copy", None)
+            yield copy
 
     def stream(self, query: Any, *arguments: Any, **options: Any) -> Iterator[Any]:
         # Read at once, because the caller's loop may need the connection.

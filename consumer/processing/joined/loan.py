@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import os
 from collections.abc import Callable
-from contextlib import suppress
+from contextlib import ExitStack, suppress
 from contextvars import Context, ContextVar, copy_context
 from dataclasses import dataclass, field
 from typing import NoReturn, TypeVar, cast
@@ -56,7 +56,7 @@ class Loan:
         is_closing: The handler has returned, so discarding writes is no longer its decision.
         has_ended: The call is over, so the views refuse every statement.
         has_escaped: The server has reported the end of the event's transaction, which may have committed.
-        is_copying: A COPY occupies the connection.
+        open_copy: The block of a COPY that occupies the connection.
         has_unknown_sql: A statement that may write by itself has counted as a query.
         may_hold_session_locks: A statement has named a function that takes a session advisory lock.
     """
@@ -76,7 +76,7 @@ class Loan:
         self.is_closing = False
         self.has_ended = False
         self.has_escaped = False
-        self.is_copying = False
+        self.open_copy: ExitStack | None = None
         self.has_unknown_sql = False
         self.may_hold_session_locks = False
         self._isolation: str | None = None
@@ -89,7 +89,7 @@ class Loan:
             raise caller.fail("the handler used a session or connection of another running handler; open a new one")
         if self.failure:
             raise self.failure
-        if self.is_copying:
+        if self.open_copy:
             raise self.fail("the handler used another session during a COPY, but all share one connection")
         timeouts.raise_if_expired()
 
@@ -223,6 +223,9 @@ class Loan:
         """Refuse further statements, after waiting for one that another thread or task is executing."""
         with self.driver.lock:
             self.has_ended = True
+            if self.open_copy:  # it holds psycopg's lock, for which the event's rollback would wait forever
+                error = self.fail("the handler returned while a COPY was in progress: use copy() in a `with` block")
+                self.open_copy.__exit__(type(error), error, None)
             for work in self.unfinished.values():
                 if write := self.first_write(work):
                     self.fail_uncommitted(write)

@@ -120,7 +120,7 @@ def _monitor() -> None:
 
 def _check(loan: Loan, job: Envelope, statement: _Statement, reported: set[Loan]) -> None:
     with loan.driver.lock:
-        if loan.has_ended or loan.is_copying or loan.failure:
+        if loan.has_ended or loan.open_copy or loan.failure:
             return
         blocked = [pid for (pid,) in loan.driver.watched(loan.driver.query, _BLOCKED)]
         if statement.loan is loan and statement.server_process in blocked:
