@@ -154,10 +154,10 @@ class EngineDatabase(Database):
         if factory := self.scoped or self.maker:
             return factory()
         if not self.is_async:
-            return session_class_of(handler, Session)(self._bind)
+            return session_class_of(handler, Session)(bind=self._bind)
         from sqlalchemy.ext.asyncio import AsyncSession  # requires greenlet, which is optional
 
-        return session_class_of(handler, AsyncSession)(self._bind)
+        return session_class_of(handler, AsyncSession)(bind=self._bind)
 
     def close(self) -> None:
         if diverted := DivertedPool.of(self.engine.pool):
