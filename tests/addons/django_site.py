@@ -59,8 +59,8 @@ def observe(pk):
     return {"stored": stored, "viewed": view(pk), "audit": audit_trail(pk)}
 
 
-def new_consumer(functions, *, database="default", is_async=False, is_batch=False, around=None, **options):
-    consumer = Consumer("bank", topics=["bank"], database=database)
+def new_consumer(functions, *, is_async=False, is_batch=False, around=None, **options):
+    consumer = Consumer("bank", topics=["bank"], database="default")
     remaining = iter(functions)
 
     def handle(event):
@@ -99,8 +99,6 @@ FORMS = {
     "async": lambda *functions: in_worker(*functions, is_async=True),
     "batch": in_batches,
     "timeout": lambda *functions: in_worker(*functions, timeout_seconds=600),
-    "no database": lambda *functions: in_worker(*functions, database=None),
-    "no database, async": lambda *functions: in_worker(*functions, database=None, is_async=True),
 }
 
 

@@ -33,7 +33,7 @@ from tests.support.watchdog import questions as questions
 INSERT = "INSERT INTO effects VALUES (1)"
 JOINED = ["psycopg", "psycopg2", "psycopg_async", "asyncpg"]
 # Django is last, because once it is configured, every consumer connects to its database.
-STACKS = ["raw", "session", "async_session", *JOINED, "django", "django_joined"]
+STACKS = ["raw", "session", "async_session", *JOINED, "django"]
 
 
 @pytest.fixture(scope="session")
@@ -210,9 +210,9 @@ def configure_django(url):
 @pytest.mark.parametrize("stack", STACKS)
 def test_only_a_successful_handler_takes_effect(url, outbox_run, stack):
     database = engine_of(url, stack) if stack in JOINED else None
-    if "django" in stack:
+    if stack == "django":
         configure_django(url)
-        database = "default" if stack == "django_joined" else None
+        database = "default"
         handler = handle_django
     elif stack == "raw":
         handler = handle_raw

@@ -137,7 +137,7 @@ def wallet(cents):
 def addons_and_forms():
     for addon, audit_code in ADDONS.items():
         yield addon, "sync"
-        for form in ("async", "batch", "timeout", "no database", "no database, async"):
+        for form in ("async", "batch", "timeout"):
             yield pytest.param(addon, form, marks=[pytest.mark.extended] if audit_code else [])
 
 

@@ -81,15 +81,14 @@ COMPARISON = """
             raise KeyError
 
     engine = sqlalchemy.create_engine(sqlalchemy.make_url({url!r}).set(drivername="postgresql+psycopg"))
-    for database, direct in {calls}:
-        direct()
-        show_and_clear()
-        app = Consumer("bank", topics=["bank"], database=database)
-        app.on("e")(handle)
-        processor = Processor(app, engine)
-        assert processor.process([delivery("e", 0), delivery("e", 1)]) == ["retry", "applied"]
-        processor.close()
-        show_and_clear()
+    work()
+    show_and_clear()
+    app = Consumer("bank", topics=["bank"], database="default")
+    app.on("e")(handle)
+    processor = Processor(app, engine)
+    assert processor.process([delivery("e", 0), delivery("e", 1)]) == ["retry", "applied"]
+    processor.close()
+    show_and_clear()
 """
 #: Django uses psycopg2 only if it cannot import psycopg.
 USE_PSYCOPG2 = """
@@ -110,13 +109,11 @@ def test_rows_history_and_context_are_those_of_a_direct_call(tmp_path, database_
         project.module("services", SERVICES)
         project.manage("makemigrations", "shop")
         project.manage("migrate")
-        calls = '[("default", work), (None, transaction.atomic(work))]'
         if driver == "psycopg2":
-            calls = '[("default", work)]'
             project.is_forked = False
             project.configure(USE_PSYCOPG2)
-        shown = project.shell(COMPARISON.format(url=database_url, calls=calls))
-    assert shown[1::2] == shown[::2]
+        shown = project.shell(COMPARISON.format(url=database_url))
+    assert shown[1] == shown[0]
     wallets, history, contexts = shown[0]
     assert (wallets, contexts) == (["history", "no context"], 2)
     assert ["insert", "no context", None] in history

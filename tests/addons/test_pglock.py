@@ -27,14 +27,13 @@ HANDLERS = """
             raise KeyError
 
     engine = sqlalchemy.create_engine(sqlalchemy.make_url({url!r}).set(drivername="postgresql+psycopg"))
-    for database in "default", None:
-        app = Consumer("bank", topics=["bank"], database=database)
-        app.on("deposit")(deposit)
-        app.on("fail")(fail_in_a_block)
-        processor = Processor(app, engine)
-        assert processor.process([delivery("deposit"), delivery("fail")]) == ["applied"] * 2
-        show(is_free())
-        processor.close()
+    app = Consumer("bank", topics=["bank"], database="default")
+    app.on("deposit")(deposit)
+    app.on("fail")(fail_in_a_block)
+    processor = Processor(app, engine)
+    assert processor.process([delivery("deposit"), delivery("fail")]) == ["applied"] * 2
+    show(is_free())
+    processor.close()
 """
 
 
@@ -42,4 +41,4 @@ def test_lock_ends_with_the_events_transaction(tmp_path, database_url, redis_url
     with DjangoProject(tmp_path, database_url, redis_url, prefix) as project:
         project.configure('INSTALLED_APPS = ["pgactivity", "pglock", "shop"]; del TASKS')
         shown = project.shell(HANDLERS.format(url=database_url))
-    assert shown == [[False], [True]] * 2
+    assert shown == [[False], [True]]

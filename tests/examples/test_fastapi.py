@@ -3,22 +3,13 @@
 from __future__ import annotations
 
 import runpy
-from collections import Counter
-from collections.abc import Callable
 
 import psycopg
 import pytest
 from fastapi.testclient import TestClient
-from sqlalchemy import Engine, NullPool
-from sqlalchemy.ext.asyncio import async_sessionmaker, create_async_engine
-from sqlmodel import SQLModel, select
-from sqlmodel.ext.asyncio.session import AsyncSession
 
-from consumer import Consumer
 from examples.fastapi import app as example
-from examples.fastapi.models import Award
 from examples.fastapi.test_orders import database, test_order_earns_points_once  # noqa: F401  # pytest collects them here
-from outbox import Event, record
 from tests.support.waiting import eventually
 
 
@@ -37,17 +28,3 @@ def test_endpoint_and_handler_award_points(
         eventually(lambda: connection.execute("SELECT FROM processed_messages").rowcount, 60)
         assert connection.execute("SELECT points FROM award ORDER BY points").fetchall() == [(5,), (9,)]
     assert "separate_commit" not in [getattr(each, "action", None) for each in caplog.records]
-
-
-@pytest.mark.long
-def test_handler_also_runs_with_session_factory(outbox_engine: Engine, outbox_run: Callable[..., Counter[str]]) -> None:
-    engine = create_async_engine(outbox_engine.url.set(drivername="postgresql+asyncpg"), poolclass=NullPool)
-    loyalty = Consumer("loyalty", topics=["orders"], session_factory=async_sessionmaker(engine, class_=AsyncSession))
-    loyalty.on("order.placed")(example.reward_order)
-    with outbox_engine.begin() as connection:
-        SQLModel.metadata.create_all(connection)
-        payload = {"customer": "ali", "amount_cents": 500}
-        record(connection, Event(topic="orders", type="order.placed", payload=payload))
-    assert outbox_run(loyalty) == {"applied": 1}
-    with outbox_engine.connect() as connection:
-        assert connection.scalars(select(Award.points)).all() == [5]

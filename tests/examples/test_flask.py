@@ -10,9 +10,7 @@ from collections.abc import Callable
 import pytest
 from sqlalchemy import Engine, select
 
-from consumer import Consumer
-from consumer.flask import init_app
-from examples.flask.app import create_app, loyalty, reward_order
+from examples.flask.app import create_app, loyalty
 from examples.flask.models import Award, db
 from examples.flask.test_orders import app, test_order_earns_points_once  # noqa: F401  # pytest collects them here
 from tests.support import forkserver
@@ -26,22 +24,15 @@ def awards(engine: Engine) -> list[int]:
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("integration", ["database", "init_app"])
-def test_view_and_handler_award_points(
-    integration: str, outbox_engine: Engine, outbox_run: Callable[..., Counter[str]]
-) -> None:
-    flask_app, consumer = create_app(outbox_engine.url), loyalty
+def test_view_and_handler_award_points(outbox_engine: Engine, outbox_run: Callable[..., Counter[str]]) -> None:
+    flask_app = create_app(outbox_engine.url)
     assert loyalty.database is db
-    if integration == "init_app":
-        consumer = Consumer("loyalty", topics=["orders"])
-        consumer.on("order.placed")(reward_order)
-        init_app(consumer, flask_app)
     assert flask_app.test_cli_runner().invoke(args="create-tables").exit_code == 0
     client = flask_app.test_client()
     assert client.post("/orders", data={"customer": "ali", "amount_cents": 500}).status_code == 204
     assert client.post("/orders", data={"customer": "ali", "amount_cents": "many"}).status_code == 400
     assert client.post("/customers/ali/awards", data={"points": 9}).status_code == 204
-    assert outbox_run(consumer) == {"applied": 1}
+    assert outbox_run(loyalty) == {"applied": 1}
     assert awards(outbox_engine) == [5, 9]
     with flask_app.app_context():
         db.engine.dispose()

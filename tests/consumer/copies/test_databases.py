@@ -103,35 +103,27 @@ def task_scoped(engine):
 
 
 @pytest.mark.parametrize(
-    ("argument", "kind", "driver", "options"),
+    ("kind", "driver", "options"),
     [
-        ("database", None, "psycopg", {"isolation_level": "SERIALIZABLE"}),
-        pytest.param("database", sessionmaker, "psycopg2", {"isolation_level": "REPEATABLE READ"}, marks=EXTENDED),
-        (
-            "database",
-            lambda engine: scoped_session(sessionmaker(engine)),
-            "psycopg2",
-            {"isolation_level": "AUTOCOMMIT"},
-        ),
-        ("database", None, "asyncpg", {"isolation_level": "SERIALIZABLE"}),
-        pytest.param("database", task_scoped, "asyncpg", {}, marks=EXTENDED),
-        ("database", async_sessionmaker, "psycopg_async", {"isolation_level": "REPEATABLE READ"}),
-        ("session_factory", sessionmaker, "psycopg2", {"isolation_level": "SERIALIZABLE"}),
-        pytest.param("session_factory", async_sessionmaker, "asyncpg", {}, marks=EXTENDED),
+        (None, "psycopg", {"isolation_level": "SERIALIZABLE"}),
+        pytest.param(sessionmaker, "psycopg2", {"isolation_level": "REPEATABLE READ"}, marks=EXTENDED),
+        (lambda engine: scoped_session(sessionmaker(engine)), "psycopg2", {"isolation_level": "AUTOCOMMIT"}),
+        (None, "asyncpg", {"isolation_level": "SERIALIZABLE"}),
+        pytest.param(task_scoped, "asyncpg", {}, marks=EXTENDED),
+        (async_sessionmaker, "psycopg_async", {"isolation_level": "REPEATABLE READ"}),
     ],
 )
-def test_sqlalchemy_with_one_connection(services, engine_for, argument, kind, driver, options):
+def test_sqlalchemy_with_one_connection(services, engine_for, kind, driver, options):
     services.create(rows=4, copy_shape=CHECKED)
     engine = engine_for(driver, **ONE_CONNECTION, **options)
-    check_life_cycle(services, copying(retry=ONCE, **{argument: kind(engine) if kind else engine}))
+    check_life_cycle(services, copying(retry=ONCE, database=kind(engine) if kind else engine))
 
 
-@pytest.mark.parametrize("argument", ["database", "session_factory"])
-def test_table_is_found_on_the_engines_search_path(services, engine_for, argument):
+def test_table_is_found_on_the_engines_search_path(services, engine_for):
     services.create(rows=4, copy_shape=CHECKED)
     services.store.execute("CREATE SCHEMA shop; ALTER TABLE prices SET SCHEMA shop; SET search_path = shop, public")
     engine = engine_for("psycopg2", connect_args={"options": "-c search_path=shop"})
-    check_life_cycle(services, copying(retry=ONCE, **{argument: sessionmaker(engine)}))
+    check_life_cycle(services, copying(retry=ONCE, database=sessionmaker(engine)))
 
 
 def test_flask_sqlalchemy(services):

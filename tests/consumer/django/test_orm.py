@@ -1,21 +1,19 @@
-"""Django's connection for `record` and `first_time`; the consumer's connection for Django's ORM."""
+"""Django's connection for `record` and `first_time`; Django's ORM in a handler."""
 
 from __future__ import annotations
 
 import datetime
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
 from typing import Any
 
 import psycopg
 import pytest
 from psycopg import sql
 
-from consumer import Consumer, Envelope, first_time
-from consumer.django import orm_on
+from consumer import Consumer, first_time
 from consumer.processing.outcomes import Outcome
 from consumer.processing.processor import Processor
-from outbox import Event, NoTransaction, SettingsError, record
+from outbox import Event, NoTransaction, record
 from outbox.envelope import uuid7
 from outbox.postgres import connections as postgres_connections
 from outbox.transport import Delivery
@@ -75,18 +73,10 @@ class Shop:
 
     def __init__(self, url: str) -> None:
         self.url, self.work = url, lambda: None
-        self.engine = postgres_connections.engine(f"{url}?options=-c%20TimeZone%3DAsia/Riyadh", "test")
-        self.consumer = Consumer("shop", topics=["orders"])
-        self.consumer.on("order.placed", raw=True)(self._handle)
+        self.engine = postgres_connections.engine(url, "test")
+        self.consumer = Consumer("shop", topics=["orders"], database="default")
+        self.consumer.on("order.placed")(lambda event: self.work())
         self.processor = Processor(self.consumer, self.engine)
-        self.zones: list[str | None] = []
-
-    def _handle(self, event: Envelope, connection: psycopg.Connection[Any]) -> None:
-        try:
-            with orm_on(connection):
-                self.work()
-        finally:
-            self.zones.append(connection.info.parameter_status("TimeZone"))
 
     def __call__(self, work: Callable[[], object]) -> Outcome:
         self.work = work  # type: ignore[assignment]
@@ -108,6 +98,7 @@ class Shop:
 def shop(django_database_url: str) -> Iterator[Shop]:
     made = Shop(django_database_url)
     yield made
+    made.processor.close()
     made.engine.dispose()
 
 
@@ -130,24 +121,11 @@ def test_orm_writes_commit_with_the_ledger_row(shop: Shop) -> None:
         assert count(shop.url, "orders_total") == 0  # others do not see it yet
         record(connection, event())
 
-    before = connection.connection
     assert shop(fail) == RETRY
     assert (count(shop.url, "orders_total"), count(shop.url, "processed_messages")) == (0, 1)
     assert shop(see) == APPLIED
     assert (count(shop.url, "orders_total"), count(shop.url, "processed_messages")) == (1, 2)
     assert count(shop.url, "outbox") == 1
-    assert connection.connection is before  # Django has its own again
-
-
-def test_orm_on_applies_and_restores_the_time_zone(shop: Shop) -> None:
-    from examples.django.orders.models import Total
-
-    found = []
-    assert shop(total) == APPLIED
-    assert shop(lambda: found.extend(Total.objects.values_list("last_order_at", flat=True))) == APPLIED
-    assert found == [SEEN]
-    assert shop(lambda: 1 // 0) == RETRY
-    assert shop.zones == ["Asia/Riyadh"] * 3
 
 
 def test_savepoints_and_server_side_cursors(shop: Shop) -> None:
@@ -155,6 +133,7 @@ def test_savepoints_and_server_side_cursors(shop: Shop) -> None:
 
     from examples.django.orders.models import Total
 
+    @transaction.atomic
     def work() -> None:
         total()
         with pytest.raises(IntegrityError), transaction.atomic():
@@ -190,46 +169,3 @@ def test_errors_are_classified_as_without_django(shop: Shop) -> None:
     assert "ali" not in error  # values are not stored
     shop(deadlock)
     assert [(name, attempts) for name, attempts, _ in shop.failures][1:] == [("DeadlockDetected", 0)]
-
-
-def test_ending_or_breaking_the_transaction_fails_the_event(shop: Shop) -> None:
-    from django.db import transaction
-
-    def go_on() -> None:
-        total()
-        with pytest.raises(ZeroDivisionError), transaction.atomic(savepoint=False):
-            raise ZeroDivisionError
-
-    def catch() -> None:
-        total()
-        with pytest.raises(Exception, match="duplicate"):
-            total()
-
-    refused: list[Callable[[], object]] = [
-        lambda: (total(), transaction.commit()),
-        lambda: (total(), transaction.set_rollback(True)),
-        go_on,
-        catch,
-    ]
-    assert [shop(work) for work in refused] == [RETRY] * len(refused)
-    assert count(shop.url, "orders_total") == 0
-    assert [name for name, *_ in shop.failures] == ["TransactionManagementError", *["HandlerMisuse"] * 3]
-
-
-def test_an_alias_that_is_not_postgresql_is_refused(shop: Shop) -> None:
-    from django.db import connections
-
-    refused = pytest.raises(SettingsError, match="'lite' is not PostgreSQL")
-    with psycopg.connect(shop.url) as connection, sqlite_alias(connections), refused, orm_on(connection, "lite"):
-        pass
-
-
-@contextmanager
-def sqlite_alias(connections: Any) -> Iterator[None]:
-    connections.settings["lite"] = connections.settings["default"] | {
-        "ENGINE": "django.db.backends.sqlite3", "NAME": ":memory:", "OPTIONS": {},
-    }  # fmt: skip
-    try:
-        yield
-    finally:
-        del connections.settings["lite"]

@@ -1,16 +1,21 @@
 """Flask-SQLAlchemy's ``db`` as the consumer's database."""
 
+import threading
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import nullcontext
+
 import flask
 import pytest
 from flask_sqlalchemy import SQLAlchemy
 from sqlalchemy import event, make_url
 from sqlalchemy.exc import IntegrityError
 
-from consumer import Consumer, separate_transaction
-from consumer.flask import init_app
+from consumer import Consumer, Reject, separate_transaction
+from consumer.testing import Rehearsal
+from outbox import Event, record
 from outbox.errors import SettingsError
-from tests.consumer.processing.application import error, run
-from tests.support.bank import ADD_NOTE, Note, Wallet
+from tests.consumer.processing.application import error, processor, run
+from tests.support.bank import ADD_NOTE, Note, Wallet, delivery
 
 
 @pytest.fixture
@@ -133,6 +138,87 @@ def test_db_without_an_app(bank, consumer):
         run(bank, consumer, lambda event: None)
 
 
-def test_init_app_is_refused(consumer, web):
-    with pytest.raises(SettingsError, match="init_app"):
-        init_app(consumer, web)
+def test_workers_and_views_in_other_threads_have_their_own_sessions(bank, db, consumer, web):
+    together = threading.Barrier(3, timeout=60)
+
+    def add_note(body):
+        together.wait()
+        db.session.add(Note(body=body))
+        db.session.commit()
+        together.wait()
+
+    @web.post("/")
+    def view():
+        add_note("view")
+        return ""
+
+    @consumer.on("e")
+    def handle(event):
+        add_note(event.payload)
+        assert event.payload == "kept"
+
+    with ThreadPoolExecutor(2) as pool:
+        workers = [
+            pool.submit(processor(bank, consumer).process, [delivery("e", body, key=body)])
+            for body in ("kept", "failed")
+        ]
+        assert web.test_client().post("/").status_code == 200
+    assert [worker.result() for worker in workers] == [["applied"], ["retry"]]
+    assert sorted(bank.notes) == ["kept", "view"]
+
+
+def test_wrapper_runs_inside_the_app_context(bank, db, consumer, web):
+    @consumer.around
+    def wrapper(event, session):
+        flask.g.tenant = "acme"
+        yield
+        db.session.add(Note(body="wrapper"))
+
+    assert run(bank, consumer, lambda event, session: session.add(Note(body=flask.g.tenant))) == ["applied"]
+    assert bank.notes == ["acme", "wrapper"]
+
+
+def test_on_dead_callback_uses_db_session(bank, db, consumer, web):
+    consumer.on_dead(lambda event, failure, session: db.session.add(Note(body=failure.reason)))
+
+    @consumer.on("e")
+    def handle(event):
+        db.session.add(Note(body="handler"))
+        db.session.commit()
+        raise Reject("invalid")
+
+    with web.app_context():
+        Rehearsal(consumer).deliver(Event(topic="bank", type="e", payload=1), strict=False)
+    assert bank.notes == ["rejected"]
+
+
+UNCOMMITTED = {
+    "added": lambda session: session.add(Note(body="lost")),
+    "flushed": lambda session: (session.add(Note(body="lost")), session.flush()),
+    "changed": lambda session: setattr(session.get(Wallet, 1), "balance", 5),
+    "deleted": lambda session: session.delete(session.get(Wallet, 1)),
+    "sql": lambda session: session.execute(ADD_NOTE, {"body": "lost"}),
+    "recorded": lambda session: record(session, Event(topic="bank", type="e", payload=1)),
+}
+HARMLESS = [
+    lambda session: session.query(Wallet).all(),
+    lambda session: (UNCOMMITTED["flushed"](session), session.rollback()),
+]
+
+
+@pytest.mark.xfail(strict=True, reason="the work is lost without an error")
+@pytest.mark.parametrize("is_pushed_at_import", [False, True])
+def test_uncommitted_work_fails_the_event_of_a_consumer_without_database(bank, db, web, is_pushed_at_import):
+    """Flask would discard the work, although the event counts as applied."""
+
+    def handler(work):
+        def handle(event):
+            with nullcontext() if is_pushed_at_import else web.app_context():
+                work(db.session)
+
+        return handle
+
+    with web.app_context() if is_pushed_at_import else nullcontext():
+        outcomes = bank.run(*map(handler, [*UNCOMMITTED.values(), *HARMLESS]))
+    assert outcomes == ["retry"] * len(UNCOMMITTED) + ["applied"] * len(HARMLESS)
+    assert (bank.failures, bank.notes) == ([("HandlerMisuse", 1)] * len(UNCOMMITTED), [])

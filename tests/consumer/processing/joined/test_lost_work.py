@@ -182,15 +182,6 @@ def test_separate_transaction_does_nothing_outside_a_handler(bank):
     assert bank.notes == ["a"]
 
 
-def test_separate_transaction_needs_a_database(bank):
-    def audit(event, session):
-        with separate_transaction():
-            pass
-
-    assert bank.run(audit) == ["retry"]
-    assert "database=" in error(bank)
-
-
 def test_second_engine_on_the_same_database_is_reported(sync_app, bank, caplog):
     other = create_engine(sync_app.engine.url)
     bank.callback(other.dispose)

@@ -7,7 +7,7 @@ from contextlib import closing
 import pytest
 import sqlalchemy
 from psycopg.conninfo import conninfo_to_dict
-from sqlalchemy.orm import Session, sessionmaker
+from sqlalchemy.orm import Session
 
 from consumer import Consumer
 from consumer.processing.joined.startup import default_settings
@@ -61,11 +61,6 @@ def test_invalid_database(database):
     with pytest.raises(SettingsError, match="database must be") as raised:
         Consumer("c", topics=["t"], database=database)
     assert "secret" not in str(raised.value)
-
-
-def test_database_with_session_factory():
-    with pytest.raises(SettingsError, match="session_factory"):
-        Consumer("c", topics=["t"], database="default", session_factory=sessionmaker())
 
 
 @pytest.mark.parametrize(("transaction", "handler"), [(False, lambda job, session: None), ("yes", lambda job: None)])
