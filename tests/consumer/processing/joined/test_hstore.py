@@ -8,6 +8,7 @@ from sqlalchemy.dialects.postgresql import HSTORE
 
 from consumer import Consumer
 from consumer.processing.processor import Processor
+from tests.consumer.processing.application import run
 from tests.support.bank import delivery
 
 FLAGS = {"not_blocked": "1"}
@@ -29,6 +30,17 @@ def test_handlers_get_dictionaries_on_further_and_replaced_connections(bank):
     engine.dispose()
     processor.process([delivery("read")])
     assert seen == [(FLAGS, FLAGS)] * 3
+
+
+def test_async_handlers_get_dictionaries(bank):
+    bank.connection.execute("CREATE EXTENSION hstore")
+    seen = []
+
+    async def read(event, session):
+        seen.append((await session.scalar(ROUND_TRIP), await session.scalar(text("SELECT 'not_blocked=>1'::hstore"))))
+
+    assert run(bank, Consumer("bank", topics=["bank"]), read) == ["applied"]
+    assert seen == [(FLAGS, FLAGS)]
 
 
 def test_extension_may_be_created_after_the_first_connection(bank):

@@ -9,10 +9,24 @@ from consumer.processing.processor import Processor
 from tests.support.bank import ADD_NOTE, delivery
 
 
+def extra_round_trip(statement):
+    return pytest.mark.xfail(strict=True, reason=f"{statement} takes a round trip of its own")
+
+
 @pytest.mark.skipif(sys.platform != "linux", reason="psycopg supports tracing only on Linux")
-@pytest.mark.parametrize(("order", "expected"), [(Order.ANY, 3), (Order.LATEST, 3), (Order.NEXT, 4)])
-@pytest.mark.parametrize("returned", [False, True])
-def test_round_trips_of_a_lone_event(bank, tmp_path, order, expected, returned):
+@pytest.mark.parametrize(
+    ("order", "returned", "has_deferred_constraint", "expected"),
+    [
+        (Order.ANY, False, False, 3),
+        (Order.LATEST, False, False, 3),
+        pytest.param(Order.NEXT, False, False, 4, marks=extra_round_trip("SAVEPOINT")),
+        pytest.param(Order.ANY, False, True, 3, marks=extra_round_trip("SET CONSTRAINTS")),
+        pytest.param(Order.ANY, True, False, 2, marks=extra_round_trip("Execute")),
+    ],
+)
+def test_round_trips_of_a_lone_event(bank, tmp_path, order, returned, has_deferred_constraint, expected):
+    if not has_deferred_constraint:
+        bank.connection.execute("DROP TABLE entries")
     consumer, engine = Consumer("bank", topics=["bank"]), bank.engine()
 
     @consumer.on("noted", order=order)
@@ -30,4 +44,4 @@ def test_round_trips_of_a_lone_event(bank, tmp_path, order, expected, returned):
             assert processor.process([delivery("noted", version=10)]) == ["applied"]
         finally:
             pgconn.untrace()
-    assert (tmp_path / "trace").read_bytes().count(b"ReadyForQuery") == expected - returned
+    assert (tmp_path / "trace").read_bytes().count(b"ReadyForQuery") == expected

@@ -16,7 +16,6 @@ from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
 from sqlalchemy.orm import Session
 
 from consumer import Consumer, Execute
-from consumer.processing.own.sessions import HandlerSession
 from consumer.processing.processor import Processor
 from tests.support.bank import ADD_NOTE, ADD_ORPHAN, CREDIT, Bank, Entry, Note, Wallet, delivery
 
@@ -39,7 +38,7 @@ SQL_STEPS = {
 FAILING_SQL = {"orphan": ADD_ORPHAN.text, "conflict": "INSERT INTO wallets VALUES (1, 0)", "typo": "TABLE missing"}
 STATEMENTS = SQL_STEPS | FAILING_SQL
 RAW_STEPS = [*SQL_STEPS, "inspect", "savepoint"]
-SESSION_STEPS = [*RAW_STEPS, "orm_credit", "orm_credit", "orm_append", "orm_remove", "translate", "hooks", "service"]
+SESSION_STEPS = [*RAW_STEPS, "orm_credit", "orm_credit", "orm_append", "orm_remove", "translate", "hooks"]
 
 
 def generate(seed):
@@ -47,6 +46,8 @@ def generate(seed):
     for number in range(60):
         kind = rng.choice(["orm", "orm", "orm", "commits", "execute", "execute", "raw", "raw_execute", "async"])
         steps = rng.sample(RAW_STEPS if "raw" in kind else SESSION_STEPS, rng.randint(1, 5))
+        if "temporary" in steps and "role" in steps:
+            steps.remove("role")  # commit() drops the table with SQL, which only its owner may do
         if "execute" in kind and rng.random() < 0.6:
             steps = []  # only a handler's sole statement is pipelined
         if rng.random() < 0.2:
@@ -59,10 +60,10 @@ def generate(seed):
 
 
 class Application:
-    """The handlers. `service_commit` is what a service function calls in the middle of one."""
+    """The handlers, and a log of what they read."""
 
-    def __init__(self, service_commit):
-        self.service_commit, self.log = service_commit, []
+    def __init__(self):
+        self.log = []
         self.loaded = []  # keeps objects in the weak identity map, where a shared Session would find them stale
         self.handlers = {name[3:]: getattr(self, name) for name in dir(self) if name.startswith("on_")}
 
@@ -138,19 +139,12 @@ class Application:
 
         @listens_for(session, "after_commit")
         def committed(_):
-            # In the plain loop, SQLAlchemy also fires this event when a savepoint is released.
-            if isinstance(session, HandlerSession) or not session.in_nested_transaction():
+            if not session.in_nested_transaction():  # SQLAlchemy also fires this event when a savepoint is released
                 self.log.append(("committed", amount))
-
-    def service(self, session, wallet, amount):
-        self.orm_credit(session, wallet, amount)
-        self.service_commit(session)
 
 
 def plain_loop(bank, deliveries):
-    application = Application(
-        lambda session: (session.dispatch.before_commit(session), session.flush(), session.expire_all())
-    )
+    application = Application()
     engine, outcomes, seen = bank.engine(None), [], set()
     async_engine = create_async_engine(
         "postgresql+psycopg://", async_creator=lambda: psycopg.AsyncConnection.connect(bank.url), poolclass=NullPool
@@ -182,13 +176,14 @@ def plain_loop(bank, deliveries):
 
 
 def consume(bank, deliveries, batch_size, prepare_threshold):
-    application = Application(lambda session: session.commit())
+    application = Application()
     consumer = Consumer(f"bank-{batch_size}-{prepare_threshold}", topics=["bank"])
     for kind, handler in application.handlers.items():
         consumer.on(kind, raw="raw" in kind)(handler)
     processor, outcomes = Processor(consumer, bank.engine(prepare_threshold)), []
     for start in range(0, len(deliveries), batch_size):
         outcomes += processor.process(deliveries[start : start + batch_size])
+    processor.close()
     return application.log, outcomes, dump_and_reset(bank)
 
 

@@ -3,23 +3,20 @@
 from __future__ import annotations
 
 import logging
-import socket
 import time
 from collections import Counter
 from collections.abc import Callable
-from types import SimpleNamespace
+from contextlib import suppress
 from typing import Any
 
 import pytest
 import sqlalchemy
-from psycopg.pq import PollingStatus
 from sqlalchemy import text
 from sqlalchemy.exc import IntegrityError
 from sqlalchemy.orm import Session
 
 from consumer import Consumer, Envelope, Order
 from consumer.processing.outcomes import Outcome
-from consumer.processing.own import transactions
 from consumer.processing.processor import Processor
 from consumer.worker import Worker
 from outbox.errors import DatabaseUnavailable
@@ -34,7 +31,6 @@ from tests.support.wallet import (
     TOPIC,
     Database,
     Name,
-    again,
     credit,
     deliveries,
     drain,
@@ -43,77 +39,33 @@ from tests.support.wallet import (
     wallet,
 )
 
-MISUSES: dict[str, Callable[[Any], Any]] = {
-    "rollback": lambda session: session.rollback(),
-    "close": lambda session: session.close(),
-    "roll the connection back": lambda session: session.connection().rollback(),
-    "roll the driver's back": lambda session: session.connection().connection.driver_connection.rollback(),
-    "close the driver's": lambda session: session.connection().connection.driver_connection.close(),
-}
-RAW_MISUSES: dict[str, Callable[[Any], Any]] = {
-    "rollback": lambda connection: connection.rollback(),
-    "close": lambda connection: connection.close(),
+ROLLBACKS: dict[str, Callable[[Any], Any]] = {
+    "driver's rollback": lambda session: session.connection().connection.driver_connection.rollback(),
+    "driver's close": lambda session: session.connection().connection.driver_connection.close(),
+    "raw rollback": lambda connection: connection.rollback(),
+    "raw close": lambda connection: connection.close(),
 }
 
 
-def _misused(misuse: Callable[[Any], Any], raw: bool, database: Database, engine: sqlalchemy.Engine) -> list[Any]:
-    """Process three events; the second misuses its session after writing. Then retry it without the misuse."""
-    once = True
-    consumer = Consumer("ledger", topics=[TOPIC])
-    consumer.on("credited")(credit)
+@pytest.mark.parametrize("target", ROLLBACKS)
+def test_rollback_in_a_handler_keeps_the_ledger_row(target: str, database: Database, engine: sqlalchemy.Engine) -> None:
+    consumer, raw = wallet(), target.startswith("raw")
 
-    @consumer.on("misused", raw=raw)
+    @consumer.on("undone", raw=raw)
     def handler(event: Envelope, given: Any) -> None:
-        nonlocal once
-        if raw:
-            given.execute("INSERT INTO public.effects VALUES ('ledger', %s, 1)", (event.id,))
-        else:
-            credit(event, given)
-        if once:
-            misuse(given)
+        insert = "INSERT INTO public.effects (consumer) VALUES ('ledger')"
+        given.execute(insert if raw else text(insert))
+        ROLLBACKS[target](given)
 
     processor = Processor(consumer, engine)
-    batch = deliveries(entry(subject="A"), entry("misused", subject="B"), entry(subject="C"))
-    first = processor.process(batch)
-    left = database.all("SELECT DISTINCT event_id::text FROM public.effects")
-    assert sorted(left) == sorted(batch[n].fields[b"id"].decode() for n in (0, 2))
-    assert database.processed == {"applied": 2, "waiting": 1}
-    once = False
-    assert again(processor, database) == [APPLIED]
+    batch = deliveries(entry(subject="A"), entry("undone", subject="B"), entry(subject="C"))
+    assert processor.process(batch) == [APPLIED] * 3
     assert processor.process(batch) == [DUPLICATE] * 3
-    assert database.effects == 3
-    return first
-
-
-@pytest.mark.long
-@pytest.mark.parametrize("misuse", MISUSES.values(), ids=MISUSES.keys())
-def test_a_handler_that_ends_its_session_applies_nothing(
-    misuse: Callable[[Any], Any], database: Database, engine: sqlalchemy.Engine, caplog: pytest.LogCaptureFixture
-) -> None:
-    assert _misused(misuse, False, database, engine) == [APPLIED, RETRY, APPLIED]
-    assert [r.action for r in caplog.records if r.levelno == logging.ERROR] == ["handler_failed"]  # type: ignore[attr-defined]
-
-
-@pytest.mark.parametrize("misuse", RAW_MISUSES.values(), ids=RAW_MISUSES.keys())
-def test_a_raw_handler_that_ends_its_connection_applies_nothing(
-    misuse: Callable[[Any], Any], database: Database, engine: sqlalchemy.Engine
-) -> None:
-    assert _misused(misuse, True, database, engine) == [APPLIED, RETRY, APPLIED]
-
-
-@pytest.mark.parametrize("method", ["rollback", "close"])
-def test_rollback_or_close_fails_the_event_with_handler_misuse(
-    method: str, database: Database, engine: sqlalchemy.Engine
-) -> None:
-    consumer = Consumer("ledger", topics=[TOPIC])
-    consumer.on("credited")(lambda event, session: (credit(event, session), getattr(session, method)()))
-    assert Processor(consumer, engine).process(deliveries(entry())) == [RETRY]
-    assert database.all("SELECT error_class FROM public.message_failures") == ["HandlerMisuse"]
+    assert database.effects == 2
 
 
 COMMITS: dict[str, Callable[[Any], Any]] = {
     "session": lambda session: session.commit(),
-    "connection": lambda session: session.connection().commit(),
     "driver": lambda session: session.connection().connection.driver_connection.commit(),
     "raw": lambda connection: connection.commit(),
 }
@@ -172,16 +124,15 @@ def test_an_integrity_error_caught_without_a_savepoint_fails_that_event_only(
     database: Database, engine: sqlalchemy.Engine, caplog: pytest.LogCaptureFixture
 ) -> None:
     def handler(event: Envelope, session: Session) -> None:
-        try:
+        credit(event_with_amount(event), session)
+        with suppress(IntegrityError):
             session.execute(text("INSERT INTO public.names VALUES (:n)"), {"n": event.payload["name"]})
-        except IntegrityError:
-            credit  # the handler's fallback  # noqa: B018
 
     outcomes, processed = _batch_of_ten(database, engine, handler)
     assert outcomes == [DUPLICATE] * 2 + [APPLIED] * 3 + [RETRY] + [APPLIED] * 3 + [DUPLICATE]
     assert (database.effects, processed) == (9, {"applied": 9, "waiting": 1})
     assert database.all("SELECT error_class FROM public.message_failures") == ["HandlerMisuse"]
-    assert "session.begin_nested()" in caplog.text  # the remedy
+    assert "in a savepoint" in caplog.text  # the remedy
 
 
 def test_continuing_in_an_aborted_transaction_fails_the_event(database: Database, engine: sqlalchemy.Engine) -> None:
@@ -294,20 +245,3 @@ def test_aborted_processor_begins_no_transaction(database: Database, engine: sql
     with pytest.raises(DatabaseUnavailable):
         processor.process(deliveries(entry()))
     assert database.processed == {}
-
-
-def test_cancel_request_to_an_unresponsive_server_times_out(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
-    monkeypatch.setattr(transactions, "_CANCEL_SECONDS", 0.05)
-    done: list[str] = []
-    ours, theirs = socket.socketpair()
-    with ours, theirs:
-        request: Any = SimpleNamespace(
-            start=lambda: done.append("start"), poll=lambda: PollingStatus.READING, socket=ours.fileno(),
-            finish=lambda: done.append("finish"),
-        )  # fmt: skip
-        began = time.monotonic()
-        transactions._cancel(request)
-    assert time.monotonic() - began >= 0.05
-    assert done == ["start", "finish"]

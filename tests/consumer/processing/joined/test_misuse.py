@@ -167,7 +167,7 @@ def test_rollback_to_savepoint_in_sql_is_allowed(database: Database, engine: sql
 
 
 def execute_unseen(given: Any, statement: str) -> None:
-    """Execute COMMIT and ROLLBACK on a directly constructed cursor, which the guard does not see."""
+    """Execute COMMIT and ROLLBACK on a directly constructed cursor, whose SQL the consumer cannot read."""
     raw = given if isinstance(given, psycopg.Connection) else given.connection().connection.driver_connection
     if ";" in statement:
         psycopg.Cursor(raw).execute(statement)
@@ -240,12 +240,6 @@ def test_rollback_statement_applies_nothing(
     consumer = bad(lambda event, session: [execute_unseen(session, statement) for statement in statements])
     assert Processor(consumer, engine).process(three()) == [APPLIED, RETRY, APPLIED]
     assert (database.effects, database.processed) == (2, {"applied": 2, "waiting": 1})
-
-
-def test_closing_the_connection_is_reported(database: Database, engine: sqlalchemy.Engine) -> None:
-    consumer = bad(lambda event, connection: connection.close(), raw=True)
-    assert Processor(consumer, engine).process(three()) == [APPLIED, RETRY, APPLIED]
-    assert database.all("SELECT error_class FROM public.message_failures") == ["HandlerMisuse"]
 
 
 def test_savepoints_and_settings_do_not_end_the_transaction(database: Database, engine: sqlalchemy.Engine) -> None:
@@ -326,6 +320,12 @@ def copy_and_leave(event: Envelope, connection: Any) -> None:
     left.append(copy)
 
 
+def export_and_leave(event: Envelope, connection: Any) -> None:
+    copy = connection.cursor().copy("COPY (SELECT generate_series(1, 100000)) TO STDOUT")
+    copy.__enter__().read()
+    left.append(copy)
+
+
 def stream_and_leave(event: Envelope, connection: Any) -> None:
     rows = connection.cursor().stream("SELECT generate_series(1, 100000)")
     next(rows)
@@ -340,7 +340,13 @@ def pipeline_and_leave(event: Envelope, connection: Any) -> None:
 
 @pytest.mark.parametrize(
     ("handler", "outcome"),
-    [(stream_and_fail, DEAD), (copy_and_leave, RETRY), (stream_and_leave, RETRY), (pipeline_and_leave, RETRY)],
+    [
+        (stream_and_fail, DEAD),
+        (copy_and_leave, RETRY),
+        (export_and_leave, RETRY),
+        (stream_and_leave, APPLIED),
+        (pipeline_and_leave, APPLIED),
+    ],
 )
 def test_unfinished_command_does_not_block_the_worker(
     handler: Any, outcome: Outcome, database: Database, engine: sqlalchemy.Engine
@@ -389,3 +395,14 @@ def test_unusual_exception_does_not_affect_other_events(
     assert Processor(bad(handler), engine).process(three()) == [APPLIED, RETRY, APPLIED]
     assert errors(caplog) == ["handler_failed"]
     assert database.all("SELECT error_class FROM public.message_failures") == [type(error).__name__]
+
+
+def test_copy_left_open_under_a_session_fails_by_name(database: Database, engine: sqlalchemy.Engine) -> None:
+    def handler(event: Envelope, session: Any) -> None:
+        credit(event, session)
+        copy_and_leave(event, session.connection().connection)
+
+    assert Processor(bad(handler), engine).process(three()) == [APPLIED, RETRY, APPLIED]
+    left.clear()
+    assert "COPY" in database.one("SELECT error FROM public.message_failures")
+    assert database.effects == 2
