@@ -41,6 +41,8 @@ class LentConnection(View):
             given[name] = value
             given["_is_set_read_only"] = bool(given.get("read_only") or given.get("readonly"))
         else:
+            if name in ("row_factory", "cursor_factory"):
+                self.loan.factories.setdefault(name, getattr(self._real, name))
             super().__setattr__(name, value)
 
     def cursor(self, *arguments: Any, **options: Any) -> LentCursor:

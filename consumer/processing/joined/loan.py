@@ -52,6 +52,7 @@ class Loan:
 
     Attributes:
         unfinished: The innermost work of each view that is in a transaction.
+        factories: The connection's row and cursor factories that the handler has replaced, by attribute.
         failure: Why the event cannot be committed, even if the handler returns.
         is_closing: The handler has returned, so discarding writes is no longer its decision.
         has_ended: The call is over, so the views refuse every statement.
@@ -72,6 +73,7 @@ class Loan:
         self.turns = Turns(driver, self._switch_to)
         self.unfinished: dict[object, Work] = {}
         self.hooks: list[Hook] = []
+        self.factories: dict[str, object] = {}
         self.failure: Exception | None = None
         self.is_closing = False
         self.has_ended = False
@@ -223,6 +225,8 @@ class Loan:
         """Refuse further statements, after waiting for one that another thread or task is executing."""
         with self.driver.lock:
             self.has_ended = True
+            for name, factory in self.factories.items():  # a later Session would misread its rows
+                setattr(self.driver.connection, name, factory)
             if self.open_copy:  # it holds psycopg's lock, for which the event's rollback would wait forever
                 error = self.fail("the handler returned while a COPY was in progress: use copy() in a `with` block")
                 self.open_copy.__exit__(type(error), error, None)

@@ -406,3 +406,16 @@ def test_copy_left_open_under_a_session_fails_by_name(database: Database, engine
     left.clear()
     assert "COPY" in database.one("SELECT error FROM public.message_failures")
     assert database.effects == 2
+
+
+def test_row_and_cursor_factories_end_with_the_call(database: Database, engine: sqlalchemy.Engine) -> None:
+    """With dictionaries as rows, a later Session would read column names instead of values."""
+    consumer, seen = bad(rows_as_dicts, raw=True), []
+
+    @consumer.on("read")
+    def read(event: Envelope, session: Any) -> None:
+        seen.append((session.scalar(text("SELECT 1 AS one")), session.connection().connection.cursor_factory))
+
+    assert Processor(consumer, engine).process(deliveries(entry("read"), entry("bad"), entry("read"))) == [APPLIED] * 3
+    assert seen[0][0] == 1
+    assert seen[1] == seen[0]
