@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import os
 from collections.abc import Callable
-from contextlib import suppress
+from contextlib import ExitStack, suppress
 from contextvars import Context, ContextVar, copy_context
 from dataclasses import dataclass, field
 from functools import cached_property
@@ -59,11 +59,12 @@ class Loan:
         unfinished: The innermost work of each view that is in a transaction.
         is_alone: `savepoints` has not been built, so `View.execute_alone` has executed every statement.
         lone_work: Until then, the transaction that has executed statements since `FIRST_SAVEPOINT`.
+        factories: The connection's row and cursor factories that the handler has replaced, by attribute.
         failure: Why the event cannot be committed, even if the handler returns.
         is_closing: The handler has returned, so discarding writes is no longer its decision.
         has_ended: The call is over, so the views refuse every statement.
         has_escaped: The server has reported the end of the event's transaction, which may have committed.
-        is_copying: A COPY occupies the connection.
+        open_copy: The block of a COPY that occupies the connection.
         has_unknown_sql: A statement that may write by itself has counted as a query.
         may_hold_session_locks: A statement has named a function that takes a session advisory lock.
         may_hold_back: The next statement is the handler's `Execute`, and may become `returned`.
@@ -82,11 +83,12 @@ class Loan:
         self.lone_work: Work | None = None
         self.unfinished: dict[object, Work] = {}
         self.hooks: list[Hook] = []
+        self.factories: dict[str, object] = {}
         self.failure: Exception | None = None
         self.is_closing = False
         self.has_ended = False
         self.has_escaped = False
-        self.is_copying = False
+        self.open_copy: ExitStack | None = None
         self.has_unknown_sql = False
         self.may_hold_session_locks = False
         self.may_hold_back = False
@@ -117,7 +119,7 @@ class Loan:
             raise caller.fail("the handler used a session or connection of another running handler; open a new one")
         if self.failure:
             raise self.failure
-        if self.is_copying:
+        if self.open_copy:
             raise self.fail("the handler used another session during a COPY, but all share one connection")
         timeouts.raise_if_expired()
 
@@ -146,7 +148,7 @@ class Loan:
     def fail_uncommitted(self, write: str) -> None:
         self.fail(
             f"the handler returned while a session had uncommitted writes ({write}), which would be lost: commit or "
-            "roll back that session"
+            "roll back that session, and check that its engine is the one in Consumer(database=…)"
         )
 
     def undo(self, work: Work, *, is_aborted: bool = False) -> None:
@@ -287,6 +289,11 @@ class Loan:
             self.has_ended = True
             if self.returned and self.returned.is_executing:
                 self.fail("the handler returned while one of its tasks or threads was using the event's transaction")
+            for name, factory in self.factories.items():  # a later Session would misread its rows
+                setattr(self.driver.connection, name, factory)
+            if self.open_copy:  # it holds psycopg's lock, for which the event's rollback would wait forever
+                error = self.fail("the handler returned while a COPY was in progress: use copy() in a `with` block")
+                self.open_copy.__exit__(type(error), error, None)
             for work in self.unfinished.values():
                 if write := self.first_write(work):
                     self.fail_uncommitted(write)

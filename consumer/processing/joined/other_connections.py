@@ -94,7 +94,7 @@ class OtherConnection:
         if is_intended.get() or not self.is_in_transaction():
             return ""
         try:
-            if not (self._is_events_database() and self._values(HAS_TRANSACTION_ID) == [True]):
+            if not (self.is_events_database() and self._values(HAS_TRANSACTION_ID) == [True]):
                 return ""
             tables = [name for name in self._values(WRITTEN_TABLES) if name not in self._exempt_tables]
         except Exception as error:
@@ -124,7 +124,7 @@ class OtherConnection:
             return None
         if any(parse(part).control == "begin" for part in parsed.parts or [text]):
             return None
-        if not self._is_events_database():
+        if not self.is_events_database():
             return None
         return self._own_transaction(parsed.summary)
 
@@ -134,7 +134,7 @@ class OtherConnection:
         if parsed.ends_transaction or parsed.parts or not parsed.summary.startswith(_MAY_WAIT):
             return None
         try:
-            if not self._is_events_database():
+            if not self.is_events_database():
                 return None
             if self._is_autocommit() and not self.is_in_transaction():
                 return self._own_transaction("", _lock_timeout())
@@ -149,7 +149,7 @@ class OtherConnection:
         if keyword in _COMMITS:
             self.before_commit()
         write = _committed_write(text)
-        if write and self._is_events_database():
+        if write and self.is_events_database():
             self._roll_back()
             self.refuse(write)
 
@@ -192,7 +192,7 @@ class OtherConnection:
             with suppress(Exception):
                 self._connection.close()
 
-    def _is_events_database(self) -> bool:
+    def is_events_database(self) -> bool:
         """Compare the servers' identities, since host names and poolers may differ."""
         watch = self._loan.driver.watch
         address = _address(watch)

@@ -7,6 +7,7 @@ would slow every statement in the process, and SQLAlchemy would not translate it
 from __future__ import annotations
 
 from collections.abc import Callable
+from contextlib import suppress
 from functools import partial
 from typing import Any
 from weakref import WeakSet
@@ -48,6 +49,20 @@ def on_execute(listener: Callable[..., Any], method: str, cursor: Any, statement
 def note_separate(connection: Connection) -> None:
     """Instead of `on_execute`, for a connection that `separate_transaction` has taken from the event's engine."""
     _follow(connection)
+
+
+def unfinished_write(connection: Connection) -> str | None:
+    """Describe what an open transaction has written to the event's database. None if there is no such transaction."""
+    if connection.closed or connection.invalidated or not _is_supported(connection.dialect):
+        return None
+    dbapi_connection = connection.connection.dbapi_connection
+    if (loan := guarded_loan(dbapi_connection)) is None:
+        return None
+    other = OtherConnection(loan, dbapi_connection)
+    with suppress(Exception):  # an aborted or broken transaction has nothing left to commit
+        if other.is_events_database():
+            return other.pending_write()
+    return None
 
 
 def _follow(connection: Connection) -> OtherConnection | None:

@@ -167,10 +167,10 @@ class EngineDatabase(Database):
         if factory := self.scoped or self.maker:
             return factory()
         if not self.is_async:
-            return session_class_of(handler, Session)(self.session_bind)
+            return session_class_of(handler, Session)(bind=self.session_bind)
         from sqlalchemy.ext.asyncio import AsyncSession  # requires greenlet, which is optional
 
-        return session_class_of(handler, AsyncSession)(self.session_bind)
+        return session_class_of(handler, AsyncSession)(bind=self.session_bind)
 
     def close(self) -> None:
         if diverted := DivertedPool.of(self.engine.pool):
@@ -224,6 +224,8 @@ class _EngineScope(Scope):
 
     def __exit__(self, kind: Any, error: BaseException | None, trace: Any) -> None:
         for session, tracked in self.sessions.items():
+            if tracked.other_connections and session.in_transaction():
+                self._adopt_if_same_database(tracked)
             if tracked.is_ours and has_unflushed_work(session):
                 self.unflushed.add(session)
             # A Session is inactive after a failed flush, which has already called its rollback listeners.
@@ -242,6 +244,21 @@ class _EngineScope(Scope):
             self.checkouts.fail_if_in_use()
             self._end_loan()
             self.checkouts.fail_if_in_use()  # other tasks run while the loan is ending
+
+    def _adopt_if_same_database(self, tracked: TrackedSession) -> None:
+        """Treat another engine's unfinished Session like one of `separate_transaction`, whose work must not be lost.
+
+        Flask-SQLAlchemy's is such a Session if the application has pushed a context, and has not passed ``database``.
+        """
+        for connection in tracked.other_connections:
+            if connection.dialect.is_async and not self.owner.is_async:  # it belongs to an event loop
+                continue
+            write = other_engines.unfinished_write(connection)
+            if write is not None:
+                tracked.is_foreign = False
+                tracked.is_separate = True
+            if write:
+                self.loan.fail_uncommitted(write)
 
     def _end_loan(self) -> None:
         """Release the Sessions that are still in a transaction, and end the loan even if that fails."""
@@ -395,6 +412,7 @@ def _on_begin(session: Session, _transaction: SessionTransaction, connection: Co
     pooled: Any = connection.connection
     if not scope.uses(connection.engine.pool):
         tracked.is_foreign = True
+        tracked.other_connections.append(connection)
     elif isinstance(pooled, PooledView) or connection is scope.owner.test_connection:
         tracked.is_lent = True
     elif is_separate.get() and not tracked.is_separate and session.bind is not connection:

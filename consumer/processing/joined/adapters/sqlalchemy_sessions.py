@@ -10,6 +10,7 @@ from functools import cached_property, partial
 from typing import Any
 from weakref import WeakKeyDictionary
 
+from sqlalchemy import Connection
 from sqlalchemy.exc import IllegalStateChangeError
 from sqlalchemy.orm import InstanceState, Session, SessionTransaction
 
@@ -46,6 +47,7 @@ class TrackedSession:
         is_separate: It was first used inside `separate_transaction`.
         is_foreign: It uses only another database.
         is_lent: It has used the event's transaction.
+        other_connections: Those of other engines, on which it has begun a transaction.
         context: Where it last began a transaction.
         rollback_hooks: The calls of its rollback listeners, in case the event fails.
         pending: Its commits, once the listeners of one have been deferred.
@@ -60,6 +62,7 @@ class TrackedSession:
         self.is_separate = is_separate
         self.is_foreign = False
         self.is_lent = False
+        self.other_connections: list[Connection] = []
         self.context: Context | None = None
         self.rollback_hooks: list[Hook] = []
         self._restores: list[Callable[[], None]] = []  # of the commit hooks since the last rollback hook

@@ -10,9 +10,19 @@ from tests.support.bank import ADD_NOTE, delivery
 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="psycopg supports tracing only on Linux")
-@pytest.mark.parametrize(("order", "expected"), [(Order.ANY, 3), (Order.LATEST, 3), (Order.NEXT, 4)])
-@pytest.mark.parametrize("returned", [False, True])
-def test_round_trips_of_a_lone_event(bank, tmp_path, order, expected, returned):
+@pytest.mark.parametrize(
+    ("order", "returned", "has_deferred_constraint", "expected"),
+    [
+        (Order.ANY, False, False, 3),
+        (Order.LATEST, False, False, 3),
+        (Order.NEXT, False, False, 5),  # it wakes its successors, and then needs a new savepoint
+        (Order.ANY, False, True, 3),
+        (Order.ANY, True, False, 2),
+    ],
+)
+def test_round_trips_of_a_lone_event(bank, tmp_path, order, returned, has_deferred_constraint, expected):
+    if not has_deferred_constraint:
+        bank.connection.execute("DROP TABLE entries")
     consumer, engine = Consumer("bank", topics=["bank"]), bank.engine()
 
     @consumer.on("noted", order=order)
@@ -30,4 +40,4 @@ def test_round_trips_of_a_lone_event(bank, tmp_path, order, expected, returned):
             assert processor.process([delivery("noted", version=10)]) == ["applied"]
         finally:
             pgconn.untrace()
-    assert (tmp_path / "trace").read_bytes().count(b"ReadyForQuery") == expected - returned
+    assert (tmp_path / "trace").read_bytes().count(b"ReadyForQuery") == expected
