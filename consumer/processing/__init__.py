@@ -13,14 +13,11 @@ at the top level are the main path, which `runner` holds from top to bottom::
 `processor.Processor` is the entry point. The caller acknowledges the deliveries after it returns. If a
 transaction fails, `recovery` decides what runs in its place.
 
-`transactions` is the interface of an engine. A consumer uses one of two, which do not import each other:
-
-* `joined`: runs handlers on the application's connection, for ``Consumer(database=…)``.
-* `own`: runs them on the consumer's own connection.
+`transactions` is an interface. For a worker, `joined` implements it by lending the handler a connection.
 
 The other packages each serve one purpose:
 
 * `failures`: the rules for errors. `ordering`: order by key and by version.
 * `calls`, `containment`, `aio`: the context of a call, its timeout, and async calls.
-* `django_support`: what both engines do for Django. `sql`: reads and pipelines statements.
+* `django_support`: what a worker does for Django. `sql`: reads and pipelines statements.
 """

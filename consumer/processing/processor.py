@@ -276,7 +276,7 @@ class Processor:
     def refresh_catalog(self) -> float | None:
         """Read the system catalogs between events, so that no handler waits for that. It is a periodic task.
 
-        After a failure, the next event reads the catalogs itself, on the application's connection.
+        After a failure, the next event reads the catalogs itself, on its handler's connection.
         """
         try:
             self.gateway.query(self._catalog.refresh)

@@ -112,7 +112,7 @@ def shown_paths(manual):
 
 def test_exported_and_documented_names_are_listed(manual):
     """The API reference declares every name internal that `api.txt` omits."""
-    modules = ("outbox", "outbox.testing", "consumer", "consumer.background", "consumer.flask", "consumer.testing")
+    modules = ("outbox", "outbox.testing", "consumer", "consumer.background", "consumer.testing")
     names = {f"{module}:{name}" for module in modules for name in pkgutil.resolve_name(module).__all__}
     errors = [name for name, value in vars(outbox.errors).items() if inspect.isclass(value)]
     names |= {f"outbox.errors:{name}" for name in errors if not name.startswith("_")}

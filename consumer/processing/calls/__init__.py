@@ -1,4 +1,4 @@
-"""What surrounds a call of the application's code, in both engines.
+"""What surrounds a call of the application's code.
 
 * `wrapper`: the context and the result of a call. `other_connections`: reports its writes outside the transaction.
 * `direct_jobs`, `without_transaction`: jobs whose handler takes no session.

@@ -1,4 +1,4 @@
-"""The parts of a handler call that are the same in both engines: containment, the wrapper and the result."""
+"""The parts of every handler call, with or without a transaction: containment, the wrapper and the result."""
 
 from __future__ import annotations
 

@@ -1,8 +1,8 @@
-"""The engine that runs handlers on the application's connection, for ``Consumer(database=…)``.
+"""Run a handler in the event's transaction, on a connection of the consumer's ``database`` or of its own engine.
 
 A function runs as if it were called directly, but its commits become permanent together::
 
-    take a connection from the application; BEGIN; insert the ledger row        `transactions`, `drivers`
+    take a connection from the database; BEGIN; insert the ledger row           `transactions`, `drivers`
     call the handler. Each checkout in its context gets a view of the connection:   `invocation`, `loan`, `view`
         first statement         SAVEPOINT                                       `savepoints`
         commit()                check deferred constraints, queue the hooks     `local_settings`, `hook_state`
@@ -14,7 +14,7 @@ The view is a DB-API connection, below both ORMs, so their sessions and atomic b
 * `connection`, `cursor`: the drivers' interfaces on top of a `view`. `proxy` is their base class.
 * `pipelines`: a view's substitute for psycopg's pipeline mode.
 * `pending_commits`, `stand_ins`, `snapshots`: keep the work of a Session's commits from its rollback listeners.
-* `database`: the interface to the application's database. `adapters` implements it for each library.
+* `database`: the interface to a database. `adapters` implements it for each library, and `databases` selects one.
 * `startup`: selects the adapter, and checks the database against the consumer's own connection.
 * `join_check`: proves at startup that a handler's session joins the transaction.
 * `greenlets`: runs this code on the event loop for an async engine.

@@ -1,4 +1,4 @@
-"""The interface to the application's database, which `adapters` implements for each library."""
+"""The interface to the handlers' database, which `adapters` implements for each library."""
 
 from __future__ import annotations
 

@@ -1,10 +1,10 @@
-"""The transactions of one fetch, on a connection of the application.
+"""The transactions of one fetch, on a connection that is lent to each handler.
 
 One event's COMMIT shares a round trip with the next event's ledger insert and first savepoint.
 
-The connection is the application's, which could put it in autocommit mode. A ledger row would then commit without its
-effect, so `begin` returns only if the server reports an open transaction. The insert that `begin` itself sends shares
-a script with a SAVEPOINT, and outside a transaction PostgreSQL rolls back that whole script.
+The connection may be the application's, which could put it in autocommit mode. A ledger row would then commit without
+its effect, so `begin` returns only if the server reports an open transaction. The insert that `begin` itself sends
+shares a script with a SAVEPOINT, and outside a transaction PostgreSQL rolls back that whole script.
 """
 
 from __future__ import annotations
@@ -55,7 +55,7 @@ class _Begun(NamedTuple):
 
 
 class JoinedTransactions(Transactions):
-    """Transactions on the application's connections. Session settings stay on them, as between two requests.
+    """Transactions on the connections of a `Database`. Session settings stay on them, as between two requests.
 
     Args:
         database_of: See `Databases.of`, which must not be called before startup.
