@@ -178,6 +178,6 @@ def test_comparison_says_which_forms_roll_back(
     forms = [*events.types, *jobs.types]  # in the order of the table, whose last row is Django's
     rows = [line.split(" | ") for line in (ROOT / CHOOSING).read_text().splitlines() if line.startswith("| [")][:-1]
     cells = [row[1] for row in rows]
-    in_transaction = ("Yes", "If the consumer has a") if has_database else "Yes"
+    rolls_back = ("Yes", "If the consumer has a") if has_database else "Yes"
     assert called == set(forms)
-    assert fees(factory) == {form for form, cell in zip(forms, cells, strict=True) if not cell.startswith(in_transaction)}
+    assert fees(factory) == {form for form, cell in zip(forms, cells, strict=True) if not cell.startswith(rolls_back)}
