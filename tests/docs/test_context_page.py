@@ -267,8 +267,9 @@ def django_site(site: Site) -> Iterator[str]:
     )
     append(site.folder / "shop/site.py", DJANGO_SITE)
     append(site.folder / "shop/tasks.py", DJANGO_TASK)
+    probes = PROBES.replace('"followups"])', '"followups"], database="default")')  # required in a Django project
     append(
-        site.folder / "shop/consumers.py", "from django.db import connection\nfrom shop.events import PLACED", PROBES
+        site.folder / "shop/consumers.py", "from django.db import connection\nfrom shop.events import PLACED", probes
     )
     site.run(shown(page, "tables").replace("$ ", ""))
     with site.serve(site.waitress("config.wsgi:application"), "python manage.py outbox_worker"):
