@@ -64,7 +64,13 @@ def handler_decorator(
             timeout_seconds=timeout_seconds,
             payload=payload,
         )
-        consumer.handler_table.add(type, handler, consumer.wrapper, transaction=transaction)
+        consumer.handler_table.add(
+            type,
+            handler,
+            consumer.wrapper,
+            transaction=transaction,
+            has_database=consumer.database is not None,
+        )
         return function
 
     return register

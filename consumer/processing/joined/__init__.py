@@ -12,6 +12,7 @@ A function runs as if it were called directly, but its commits become permanent 
 The view is a DB-API connection, below both ORMs, so their sessions and atomic blocks run unchanged.
 
 * `connection`, `cursor`: the drivers' interfaces on top of a `view`. `proxy` is their base class.
+* `returned`: the handler's `Execute`, while it waits for the round trip of the commit.
 * `pipelines`: a view's substitute for psycopg's pipeline mode.
 * `pending_commits`, `stand_ins`, `snapshots`: keep the work of a Session's commits from its rollback listeners.
 * `database`: the interface to a database. `adapters` implements it for each library, and `databases` selects one.
@@ -21,6 +22,7 @@ The view is a DB-API connection, below both ORMs, so their sessions and atomic b
 * `turns`: orders the transactions of a handler's tasks and threads.
 * `leftovers`: decides whether a task or thread that has outlived its handler may use the database.
 * `replies`: the command tags and transaction status that each driver has received.
+* `other_connections`: refuses a handler's write to the event's database outside its transaction.
 * `separate`: `separate_transaction`.
 * `watches`: lets the watchdog observe each driver's connection.
 """

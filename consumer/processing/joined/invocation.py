@@ -3,8 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable, Sequence
-from contextlib import nullcontext
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from functools import partial
 from typing import Any, TypeVar
 
@@ -14,7 +13,6 @@ import sqlalchemy
 from consumer.handlers import Execute, Registered
 from consumer.processing.aio.event_loop import run_on_loop
 from consumer.processing.aio.tasks import OwningCall
-from consumer.processing.calls.other_connections import OtherConnections
 from consumer.processing.calls.wrapper import (
     Contained,
     Wrapped,
@@ -30,7 +28,7 @@ from consumer.processing.joined.connection import LentConnection
 from consumer.processing.joined.database import Database, current_scope
 from consumer.processing.joined.greenlets import outside_loop
 from consumer.processing.joined.leftovers import Attempt, current_attempt
-from consumer.processing.joined.loan import Hook, Loan, current_loan, is_separate
+from consumer.processing.joined.loan import Hook, Loan, current_loan
 from consumer.processing.outcomes import JobResult
 from outbox.envelope import Envelope
 from outbox.errors import HandlerMisuse, Reject
@@ -43,12 +41,14 @@ class JoinedInvocation:
     """Calls a handler once, and lends it the connection of `loan`.
 
     Args:
-        engine: The consumer's own engine, with which writes that bypass the application's database are recognized.
+        commits: The caller will really commit, and will send `Loan.returned` with that commit.
     """
 
-    def __init__(self, handler: Registered, database: Database, loan: Loan, engine: sqlalchemy.Engine | None) -> None:
+    def __init__(self, handler: Registered, database: Database, loan: Loan, *, commits: bool = False) -> None:
+        # A timeout and a wrapper must cover all of the handler's work.
+        is_covered = handler.timeout_seconds is not None or handler.around is not None
+        self._leaves_work_to_commit = commits and loan.driver.uses_libpq and not is_covered
         self._handler = handler
-        self._engine = engine
         self.loan = loan
         self._scope = database.lend(loan)
         self._attempt = Attempt(self._scope)
@@ -95,8 +95,12 @@ class JoinedInvocation:
             hooks = self.loan.hooks
         elif committed is False:
             hooks = self._scope.rollback_hooks()
-        steps = [partial(outside_loop, hook.context.run, self._call_hook, hook) for hook in hooks]
-        return call_each([*steps, partial(self._scope.close, committed=committed)])
+        steps: list[Callable[[], object]] = []
+        for hook in hooks:
+            steps.append(partial(outside_loop, hook.context.run, self._call_hook, hook))
+        if self._scope.needs_closing:
+            steps.append(partial(self._scope.close, committed=committed))
+        return call_each(steps)
 
     def _hides_conflict(self, error: Exception) -> bool:
         """Whether a serialization failure has doomed the transaction, but the handler's error does not show it."""
@@ -110,12 +114,9 @@ class JoinedInvocation:
         current_scope.set(scope)
         current_loan.set(self.loan)
         argument = list(events) if handler.batch else events[0]
-        others = self._engine and OtherConnections(
-            handler.function, events[0].type, self._engine, _is_expected, joined=True
-        )
         # The outer `Contained` covers the application's teardown functions. The inner ones end a child that the handler
         # has forked, before the scope's exit would use the parent's connection.
-        with Contained(keyboard_interrupt=self.loan.driver.is_async), others or nullcontext(), self._attempt, scope:
+        with Contained(keyboard_interrupt=self.loan.driver.is_async), self._attempt, scope:
             session = None
             if handler.around or (handler.takes_session and not handler.raw):
                 session = scope.open_session(handler)
@@ -134,6 +135,8 @@ class JoinedInvocation:
             self.loan.keep_settings()  # the wrapper's, which are meant for the whole call
         if handler.asynchronous:
             return self._call_async(partial(handler.function, *arguments))
+        if handler.timeout_seconds is None:
+            return self._finish(handler.function(*arguments))
         return timeouts.within(
             handler.timeout_seconds, lambda: self._finish(handler.function(*arguments)), self.loan.driver, self._overdue
         )
@@ -160,18 +163,42 @@ class JoinedInvocation:
 
     def _finish(self, result: object) -> object:
         if isinstance(result, Execute):
-            target = self._raw.cursor() if self._raw else self._scope.session
-            if not hasattr(target, "execute"):
-                raise HandlerMisuse("the handler returned an Execute, which needs a session or raw=True")
-            execute(result, target)
+            self._execute_last(result)
             result = None
         elif result is not None:
             refuse_unexecuted(result)
-        if self._raw:
-            self._raw.commit()
-        if self._scope.session is not None:
-            self._scope.commit_session()
+        self.loan.is_last_commit = self._leaves_work_to_commit
+        try:
+            if self._raw:
+                self._raw.commit()
+            if self._scope.session is not None:
+                self._scope.commit_session()
+        finally:
+            self.loan.is_last_commit = False
         return result
+
+    def _execute_last(self, last: Execute) -> None:
+        target = self._raw or self._scope.session
+        if not hasattr(target, "execute"):
+            raise HandlerMisuse("the handler returned an Execute, which needs a session or raw=True")
+        has_row_counts = not (self._raw or isinstance(last.parameters, Mapping))  # SQLAlchemy checks those of a list
+        if has_row_counts or not self._leaves_work_to_commit:
+            execute(last, target)
+            return
+        if self._raw:
+            if not self._raw.hold_back(last.statement, last.parameters):
+                execute(last, target)
+            return
+        if query := self._scope.driver_sql(last.statement):
+            view = LentConnection(self.loan, autocommit=True)
+            if view.hold_back(query, last.parameters):
+                return
+        target.flush()  # its statements come first, and their row counts are checked
+        self.loan.may_hold_back = True
+        try:
+            execute(last, target)
+        finally:
+            self.loan.may_hold_back = False
 
     def _call_hook(self, hook: Hook) -> None:
         current_attempt.set(None)  # a hook has a copy of the handler's context, but is not a leftover
@@ -223,7 +250,3 @@ class _JoinedCall(OwningCall):
         if self._canceller:
             with self._loan.driver.lock:  # the statement has ended
                 self._canceller.stop()
-
-
-def _is_expected(connection: sqlalchemy.Connection) -> bool:
-    return is_separate.get() or isinstance(connection.connection.dbapi_connection, LentConnection)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import sys
 import threading
 import time
 from collections.abc import Callable, Iterator
@@ -16,12 +17,12 @@ from sqlalchemy.event.attr import _ListenerCollection
 from sqlalchemy.orm import Session, SessionTransaction
 
 from consumer.handlers import Consumer, Registered, separate_commit
-from consumer.processing.calls import other_connections
-from consumer.processing.calls.other_connections import has_unflushed_work
 from consumer.processing.joined import database, leftovers
+from consumer.processing.joined.adapters import other_engines
 from consumer.processing.joined.adapters.sqlalchemy_pool import Checkouts, DivertedPool, PooledView
-from consumer.processing.joined.adapters.sqlalchemy_sessions import TrackedSession
-from consumer.processing.joined.database import Database, Scope, active_scope
+from consumer.processing.joined.adapters.sqlalchemy_sessions import TrackedSession, has_unflushed_work
+from consumer.processing.joined.adapters.sqlalchemy_text import driver_sql
+from consumer.processing.joined.database import Database, Scope, current_scope
 from consumer.processing.joined.drivers import DRIVERS, Driver
 from consumer.processing.joined.greenlets import in_greenlet
 from consumer.processing.joined.loan import Hook, Loan, is_separate
@@ -32,17 +33,24 @@ _installing = threading.Lock()
 
 
 class EngineDatabase(Database):
-    """The engine behind `target`, the application's object, or else `bind`."""
+    """The engine behind `target`, the application's object, or else `bind`.
+
+    Attributes:
+        lends_to_engine: In a handler, every checkout from the engine is a view of the event's transaction.
+        session_bind: The bind of the sessions that no factory of the application creates.
+    """
+
+    lends_to_engine = True
 
     def __init__(self, target: Any, bind: Engine | None = None) -> None:
         self.scoped: Any = target if hasattr(target, "registry") else None
         maker = target.session_factory if self.scoped else target
         self.maker = maker if hasattr(maker, "kw") else None
-        self._bind: Any = bind or (_bind_of(self.maker.kw) if self.maker else maker)
+        self.session_bind: Any = bind or (_bind_of(self.maker.kw) if self.maker else maker)
         # A test may bind its sessions to a connection, inside a transaction that it rolls back.
-        bound = getattr(self._bind, "sync_connection", self._bind)
+        bound = getattr(self.session_bind, "sync_connection", self.session_bind)
         self.test_connection = bound if isinstance(bound, Connection) else None
-        self.engine: Engine = getattr(self._bind, "sync_engine", None) or self._bind.engine
+        self.engine: Engine = getattr(self.session_bind, "sync_engine", None) or self.session_bind.engine
         dialect = self.engine.dialect
         self.is_async = dialect.is_async
         if (driver := DRIVERS.get((dialect.driver, dialect.is_async))) is None:
@@ -50,9 +58,14 @@ class EngineDatabase(Database):
         self._driver_class = driver
         #: What `lend` needs to know about each checked-out driver.
         self._checked_out: dict[Driver, tuple[Any, bool]] = {}
-        if DivertedPool.of(self.engine.pool) is None:
+        if self.lends_to_engine and DivertedPool.of(self.engine.pool) is None:
             DivertedPool(self.engine.pool, _lend, needs_loop_pool=self.is_async and driver.is_postgresql)
             vars(dialect)["do_ping"] = partial(_ping, driver, dialect.do_ping)
+
+    @property
+    def lending_engine(self) -> Engine:
+        """The engine whose connections join the event's transaction."""
+        return self.engine
 
     def url(self) -> str:
         if not self._driver_class.is_postgresql:
@@ -154,10 +167,10 @@ class EngineDatabase(Database):
         if factory := self.scoped or self.maker:
             return factory()
         if not self.is_async:
-            return session_class_of(handler, Session)(self._bind)
+            return session_class_of(handler, Session)(self.session_bind)
         from sqlalchemy.ext.asyncio import AsyncSession  # requires greenlet, which is optional
 
-        return session_class_of(handler, AsyncSession)(self._bind)
+        return session_class_of(handler, AsyncSession)(self.session_bind)
 
     def close(self) -> None:
         if diverted := DivertedPool.of(self.engine.pool):
@@ -198,6 +211,7 @@ class _EngineScope(Scope):
         self.loan = loan
         self.checkouts = checkouts
         self.session = None
+        self.needs_closing = False
         self.sessions: dict[Session, TrackedSession] = {}
         self.unflushed: set[Session] = set()  # when the handler returned; a teardown function may still commit them
         self.separate_writes: dict[Any, str] = {}  # by transaction
@@ -231,7 +245,10 @@ class _EngineScope(Scope):
 
     def _end_loan(self) -> None:
         """Release the Sessions that are still in a transaction, and end the loan even if that fails."""
-        unfinished = [each for session, each in self.sessions.items() if each.is_ours and session.in_transaction()]
+        unfinished = []
+        for session, tracked in self.sessions.items():
+            if session.in_transaction() and tracked.is_ours:
+                unfinished.append(tracked)
         if not unfinished:
             self.loan.end()
             return
@@ -250,6 +267,9 @@ class _EngineScope(Scope):
         if self.session.in_transaction():
             self.session.commit()
 
+    def driver_sql(self, statement: object) -> str | None:
+        return driver_sql(statement, self.session, self.owner.lending_engine)
+
     @contextmanager
     def separate(self) -> Iterator[None]:
         scoped = self.owner.scoped
@@ -261,7 +281,8 @@ class _EngineScope(Scope):
                 tracked.release()
 
     def rollback_hooks(self) -> list[Hook]:
-        return [hook for tracked in self.sessions.values() for hook in tracked.rollback_hooks]
+        of_sessions = [hook for tracked in self.sessions.values() for hook in tracked.rollback_hooks]
+        return [*self.checkouts.rollback_hooks, *of_sessions]
 
     def close(self, *, committed: bool | None) -> None:
         for session, tracked in self.sessions.items():
@@ -275,6 +296,7 @@ class _EngineScope(Scope):
         if (tracked := self.sessions.get(session)) is None:
             hook_scope = partial(self.owner.own_scoped_session, close=True)
             tracked = self.sessions[session] = TrackedSession(session, self.loan, hook_scope, is_separate.get())
+            self.needs_closing = True
             tracked.is_foreign = session.bind is not None and not self.uses(session.bind.engine.pool)
         return tracked
 
@@ -283,8 +305,11 @@ class _EngineScope(Scope):
 
 
 def _scope() -> _EngineScope | None:
-    scope = active_scope()
-    return scope if isinstance(scope, _EngineScope) else None
+    """Like `active_scope`, for an engine. Each of SQLAlchemy's events calls it."""
+    scope = current_scope.get()
+    if scope is None or scope.loan.has_ended or not isinstance(scope, _EngineScope):
+        return None
+    return scope
 
 
 def _joined(session: Session) -> TrackedSession | None:
@@ -292,8 +317,8 @@ def _joined(session: Session) -> TrackedSession | None:
     return tracked if tracked and tracked.is_joined else None
 
 
-def _borrower(pool: Pool) -> _EngineScope | None:
-    """Return the running handler's scope, if the pool's checkouts are views of its transaction.
+def borrower(pool: Pool) -> _EngineScope | None:
+    """Return the running handler's scope, if its transaction is on this pool and the calling code may use it.
 
     Raises:
         HandlerMisuse: The calling code has outlived a failed attempt.
@@ -307,12 +332,17 @@ def _borrower(pool: Pool) -> _EngineScope | None:
     return None
 
 
+def _engine_borrower(pool: Pool) -> _EngineScope | None:
+    scope = borrower(pool)
+    return scope if scope and scope.owner.lends_to_engine else None
+
+
 def _lend(pool: Pool) -> PooledView | None:
-    scope = _borrower(pool)
+    scope = _engine_borrower(pool)
     return scope.checkouts.check_out() if scope else None
 
 
-separate_commit.lenders.append(_borrower)
+separate_commit.lenders.append(_engine_borrower)
 
 
 class _AfterCommit(_ListenerCollection[Session]):
@@ -377,22 +407,35 @@ def _on_before_commit(session: Session) -> None:
     if (scope := _scope()) and (tracked := scope.sessions.get(session)):
         scope.unflushed.discard(session)
         dispatch = session.dispatch
-        tracked.before_commit([each for each in dispatch.before_commit if each is not _on_before_commit])
+        tracked.before_commit(each for each in dispatch.before_commit if each is not _on_before_commit)
         dispatch.after_commit.for_modify(dispatch).__class__ = _AfterCommit
         if dispatch.after_transaction_end:
             dispatch.after_transaction_end.for_modify(dispatch).__class__ = _AfterTransactionEnd
 
 
-def _on_execute(_cursor: object, statement: str, *arguments: Any) -> None:
-    """Observe a handler's other connections. In `separate_transaction`, limit lock waits and note writes."""
-    if (context := arguments[-1]) is None:
-        return
-    other_connections.on_execute(context.root_connection, statement)
-    if not is_separate.get() or (scope := _scope()) is None:
-        return
-    connection, parsed = context.root_connection, parse(statement)
-    is_separate_connection = scope.uses(connection.engine.pool) and not isinstance(connection.connection, PooledView)
-    if is_separate_connection and not parsed.control and scope.loan.driver.is_postgresql:
+def _on_execute(method: str, cursor: object, statement: str, *arguments: Any) -> bool:
+    """Guard a handler's other connections, and return whether the statement has been executed."""
+    context = arguments[-1]
+    if context is None or isinstance(context.root_connection.connection, PooledView):
+        return False
+    connection = context.root_connection
+    scope = _scope()
+    if scope and is_separate.get() and scope.uses(connection.engine.pool):
+        other_engines.note_separate(connection)
+        _on_separate_execute(scope, connection, statement)
+        return False
+    return other_engines.on_execute(_EXECUTE_LISTENERS[method], method, cursor, statement, *arguments)
+
+
+_EXECUTE_LISTENERS: dict[str, Callable[..., bool]] = {
+    method: partial(_on_execute, method) for method in ("do_execute", "do_executemany", "do_execute_no_params")
+}
+
+
+def _on_separate_execute(scope: _EngineScope, connection: Connection, statement: str) -> None:
+    """In `separate_transaction`, limit lock waits and note writes."""
+    parsed = parse(statement)
+    if not parsed.control and scope.loan.driver.is_postgresql:
         cursor = connection.connection.cursor()
         cursor.execute(f"SET LOCAL lock_timeout = '{database.SEPARATE_LOCK_SECONDS}s'")
         cursor.close()
@@ -421,6 +464,16 @@ def install_listeners(*consumers: Consumer) -> None:
             event.listen(Session, "after_transaction_create", _on_transaction_create, insert=True)
             event.listen(Session, "after_begin", _on_begin, insert=True)
             event.listen(Session, "before_commit", _on_before_commit, insert=True)
-        if needs_engines and not event.contains(Engine, "do_execute", _on_execute):
-            for name in ("do_execute", "do_executemany", "do_execute_no_params"):
-                event.listen(Engine, name, _on_execute)
+        if needs_engines and not event.contains(Engine, "do_execute", _EXECUTE_LISTENERS["do_execute"]):
+            for method, listener in _EXECUTE_LISTENERS.items():
+                event.listen(Engine, method, listener)
+    if needs_engines:
+        guard_django()
+
+
+def guard_django() -> None:
+    """Guard a handler's other Django connections, if the application has imported Django's ORM."""
+    if "django.db" in sys.modules:
+        from consumer.processing.joined.adapters import other_aliases
+
+        other_aliases.install()

@@ -2,12 +2,12 @@
 
 import flask
 import pytest
+from consumer.flask import init_app
 from flask_sqlalchemy import SQLAlchemy
 from sqlalchemy import event, make_url
 from sqlalchemy.exc import IntegrityError
 
 from consumer import Consumer, separate_transaction
-from consumer.flask import init_app
 from outbox.errors import SettingsError
 from tests.consumer.processing.application import error, run
 from tests.support.bank import ADD_NOTE, Note, Wallet
@@ -124,7 +124,7 @@ def test_job_without_a_transaction_has_an_app_context(bank, db, web):
         db.session.add(Note(body="a"))
         db.session.commit()
 
-    assert run(bank, Consumer("bank", queues=["bank"], database=db.session), work) == ["applied"]
+    assert run(bank, Consumer("bank", queues=["bank"], database=db.session), work, transaction=False) == ["applied"]
     assert bank.notes == ["a"]
 
 
