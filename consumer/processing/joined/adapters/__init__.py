@@ -2,7 +2,7 @@
 
 * `sqlalchemy_engine`: engines and session factories. `sqlalchemy_pool` diverts their checkouts, and
   `sqlalchemy_sessions` follows their Sessions.
-* `async_engine`: the engine of async handlers whose consumer has no ``database``.
+* `own_engine`, `async_engine`: the engines of a consumer that has no ``database``.
 * `async_drivers`: the driver's connection under an async engine.
 * `flask_extension`: Flask-SQLAlchemy's ``db``.
 * `django_alias`: an entry of Django's ``DATABASES``. `django_locks` ends a task that waits for its own lock.
