@@ -29,8 +29,8 @@ class InsertScripts:
     * `first_script` begins a chain, which a pooler may assign to any server connection. It counts uses per driver
       connection, and prepares only on a direct one. The application may still deallocate the statement, but nothing
       precedes this insert, so the caller can then start again.
-    * `script` and `statement` rely only on what the current chain has prepared. A chain keeps its server connection,
-      even behind a pooler.
+    * `script` and `statement` rely only on what the current chain has prepared or executed. A chain keeps its server
+      connection, even behind a pooler.
 
     Attributes:
         may_prepare: Whether statements are prepared.
@@ -47,7 +47,10 @@ class InsertScripts:
     def first_script(
         self, insert: Insert, between: str, connection: object, is_pooled: Callable[[], bool]
     ) -> list[str]:
-        """Like `script`, for the first statements of a transaction. If they fail, call `forget_prepared`."""
+        """Like `script`, for the first statements of a transaction.
+
+        If they fail, call `forget_prepared` and `end_chain`.
+        """
         uses = _first_uses.setdefault(connection, Counter())
         if uses is None or not self.may_prepare:
             return self.script(insert, between)
@@ -56,7 +59,16 @@ class InsertScripts:
             forget_prepared(connection, permanently=True)
             return self.script(insert, between)
         self._chain_length += 1
-        return [*_first_statement(uses, insert), between, *_first_statement(uses, (_STORED_RESULT, {}))]
+        return [*self._first_statement(uses, insert), between, *self._first_statement(uses, (_STORED_RESULT, {}))]
+
+    def _first_statement(self, uses: Counter[str], insert: Insert) -> list[str]:
+        """Count a use of a statement at the start of a chain, and return the SQL that executes it."""
+        statement, values = insert
+        uses[statement] += 1
+        if uses[statement] <= _PREPARE_AFTER:
+            return [with_literals(statement, values)]
+        self._prepared_in_chain.add(statement)
+        return _as_prepared(insert, is_prepared=uses[statement] > _PREPARE_AFTER + 1)
 
     def script(self, insert: Insert, between: str) -> list[str]:
         """Return the insert, `between`, and a statement whose row count is the `InsertResult`."""
@@ -66,11 +78,12 @@ class InsertScripts:
     def statement(self, insert: Insert) -> list[str]:
         """Return the SQL that executes a statement in the current chain."""
         statement, values = insert
-        if not self.may_prepare or self._chain_length <= _PREPARE_AFTER:
+        is_prepared = statement in self._prepared_in_chain
+        is_worth_preparing = self._chain_length > _PREPARE_AFTER
+        if not (self.may_prepare and (is_prepared or is_worth_preparing)):
             return [with_literals(statement, values)]
-        script = _as_prepared(insert, is_prepared=statement in self._prepared_in_chain)
         self._prepared_in_chain.add(statement)
-        return script
+        return _as_prepared(insert, is_prepared=is_prepared)
 
 
 def forget_prepared(connection: object, *, permanently: bool = False) -> None:
@@ -81,15 +94,6 @@ def forget_prepared(connection: object, *, permanently: bool = False) -> None:
     uses = _first_uses.get(connection)
     if uses:
         uses.clear()
-
-
-def _first_statement(uses: Counter[str], insert: Insert) -> list[str]:
-    """Count a use of a statement at the start of a chain, and return the SQL that executes it."""
-    statement, values = insert
-    uses[statement] += 1
-    if uses[statement] <= _PREPARE_AFTER:
-        return [with_literals(statement, values)]
-    return _as_prepared(insert, is_prepared=uses[statement] > _PREPARE_AFTER + 1)
 
 
 def _as_prepared(insert: Insert, *, is_prepared: bool) -> list[str]:

@@ -145,6 +145,7 @@ class JoinedTransactions(Transactions):
                 if errors.sqlstate(error) != _NOT_PREPARED:
                     raise
             forget_prepared(driver.native, permanently=True)
+            self._scripts.end_chain()
             self._call(driver.rollback)
         rows = self._send_first(driver, [*record, *self._scripts.script(insert, FIRST_SAVEPOINT)])
         return _Begun(unit, InsertResult(rows))

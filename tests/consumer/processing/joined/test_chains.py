@@ -18,6 +18,7 @@ from tests.consumer.processing.application import Application
 from tests.support.bank import delivery
 
 PREPARED = text(r"SELECT count(*) FROM pg_prepared_statements WHERE name LIKE 'consumer\_%'")
+EXECUTIONS = text("SELECT sum(generic_plans + custom_plans) FROM pg_prepared_statements WHERE from_sql")
 NUMBERS = list(range(12))
 
 
@@ -125,6 +126,39 @@ def test_lone_events_share_prepared_statements_if_the_consumer_prepares_its_own(
     processor = started(app, count_prepared(app, counts), prepare_threshold=prepare_threshold)
     assert apply_singly(processor) == [APPLIED] * len(NUMBERS)
     assert (counts[1], counts[-1]) == (0, expected)
+
+
+def test_a_group_plans_no_insert_once_its_connection_has_prepared_them(app):
+    executions = []
+
+    def count(_event):
+        with app.Session() as session:
+            executions.append(session.scalar(EXECUTIONS))
+
+    processor = started(app, count)
+    apply_singly(processor)
+    before = executions[-1]
+    executions.clear()
+    assert processor.process(notes()) == [APPLIED] * len(NUMBERS)
+    assert executions == [before + 2 * (number + 1) for number in NUMBERS]  # the insert, and the query of its result
+
+
+def test_a_group_runs_once_if_its_first_handler_deallocates_the_connections_statements(app):
+    calls = []
+
+    def deallocate(event):
+        calls.append(event.payload)
+        if event.payload == "first":
+            with app.engine.begin() as connection:
+                for name in connection.scalars(text("SELECT name FROM pg_prepared_statements WHERE from_sql")).all():
+                    connection.execute(text(f"DEALLOCATE {name}"))
+
+    processor = started(app, deallocate)
+    apply_singly(processor)
+    calls.clear()
+    assert processor.process([delivery("note", "first"), *notes()]) == [APPLIED] * (1 + len(NUMBERS))
+    assert calls == ["first", *NUMBERS]
+    assert len(app.bank.notes) == 1 + 2 * len(NUMBERS)
 
 
 def test_lone_event_starts_again_once_if_its_statement_was_deallocated(app, monkeypatch):
