@@ -92,7 +92,9 @@ def decode_uniform(
     Decoding by column is three times as fast as `decode`. Returns None if the caller must fall back to `decode`.
     """
     names = tuple(entries[0])
-    if is_queue(topic) or b"datacontenttype" in names or b"time" in names:
+    if b"datacontenttype" in names or b"time" in names:
+        return None
+    if is_queue(topic) and not _JOB_OPTIONS.isdisjoint(names):
         return None
     columns = dict(zip(names, zip(*[entry.values() for entry in entries], strict=True), strict=True))
     try:
@@ -125,6 +127,7 @@ def decode_uniform(
 
 
 _NAMES: Final = (b"id", b"type", b"subject", b"source")
+_JOB_OPTIONS: Final = frozenset(name.encode() for name in JOB_HEADERS)
 
 
 def _column(raw: Sequence[bytes], longest: int | None = None) -> list[str]:

@@ -282,6 +282,18 @@ def test_usual_events_are_read_column_by_column(more: dict[str, Any]) -> None:
     assert found[0].headers is not found[1].headers
 
 
+def test_jobs_without_options_are_read_column_by_column() -> None:
+    entries = [entry(event()), entry(event(payload={"other": 1}))]
+    assert decode_uniform("queue/mail", entries) == [decode("queue/mail", fields) for fields in entries]
+
+
+@pytest.mark.parametrize("option", [{b"priority": b"high"}, {b"lifo": b"1"}, {b"runat": b"2030-01-01T00:00:00Z"}])
+def test_bulk_decoding_keeps_a_jobs_options_out_of_its_headers(option: dict[bytes, bytes]) -> None:
+    deliveries = [Delivery("queue/mail", f"{n}-0", {**entry(event()), **option}) for n in range(2)]
+    decode_ahead(deliveries)
+    assert [each.event() for each in deliveries] == [decode("queue/mail", each.fields) for each in deliveries]
+
+
 def test_bulk_decoding_distinguishes_field_names() -> None:
     entries = [entry(event(key="a")), entry(event(source="b")), entry(event(headers={"c": "d"}))]
     assert read_ahead(entries) == [decode_or_error(fields) for fields in entries]
