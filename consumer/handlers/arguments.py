@@ -75,6 +75,7 @@ class Arguments(Payload):
             parameters = [each.replace(annotation=each.empty) for each in parameters]
         variadic = inspect.Parameter.VAR_POSITIONAL, inspect.Parameter.VAR_KEYWORD
         self._required = {each.name for each in parameters if each.default is each.empty and each.kind not in variadic}
+        self._takes_keywords = _takes_keywords(function, parameters)
         self._readers: dict[str, _Reader] = {}
         for parameter in parameters:
             try:
@@ -144,6 +145,8 @@ class Arguments(Payload):
 
     def call(self, function: Callable[..., Any], values: dict[str, Any]) -> Any:
         """Call `function` with a payload that `typed` has converted."""
+        if self._takes_keywords:
+            return function(**values)
         bound = inspect.BoundArguments(self._signature, values)
         return function(*bound.args, **bound.kwargs)
 
@@ -233,6 +236,13 @@ class _Reader:
             return type(sent)(value) if self._takes_sets and isinstance(sent, set | frozenset) else value
         except TypeError:
             raise PayloadMismatch("payload", "has keys or set members that its annotation cannot restore") from None
+
+
+def _takes_keywords(function: Callable[..., object], parameters: Iterable[inspect.Parameter]) -> bool:
+    """Return whether every argument may be passed by name. A decorator's wrapper may read them by position."""
+    if not inspect.isfunction(function) or hasattr(function, "__wrapped__") or hasattr(function, "__signature__"):
+        return False
+    return all(each.kind in (each.POSITIONAL_OR_KEYWORD, each.KEYWORD_ONLY) for each in parameters)
 
 
 def _encodable_members(given: Mapping[str, Any]) -> dict[str, msgspec.Raw]:

@@ -72,6 +72,7 @@ class Task(Generic[P, R]):
         self._options: dict[str, Any] = {}
         self.arguments = Arguments(function, use_annotations=check_arguments)
         self.handler = job_handler(function, lambda job: self._run(job, self.arguments.call, function, job.payload))
+        self._is_async = inspect.iscoroutinefunction(self.handler)
 
     def __call__(self, /, *args: P.args, **kwargs: P.kwargs) -> R:
         if enqueueing.running_job.get() is None:
@@ -89,7 +90,7 @@ class Task(Generic[P, R]):
 
     def _run(self, job: Envelope | None, function: Callable[..., Any], *arguments: object) -> Any:
         """Call the function with `job` as the current job."""
-        if inspect.iscoroutinefunction(self.handler):
+        if self._is_async:
             return _await_as(job, function, *arguments)
         token = enqueueing.running_job.set(job)
         try:
