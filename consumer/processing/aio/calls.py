@@ -52,7 +52,7 @@ class TrackedSteps(Coroutine[Any, Any, Any]):
         return self
 
     def __next__(self) -> Any:
-        return self.send(None)
+        return self._step(self._coroutine.send, None)
 
     def send(self, value: Any) -> Any:
         return self._step(self._coroutine.send, value)

@@ -22,12 +22,25 @@ def is_application(starter: FrameType | None, handler_package: str) -> bool:
     """Return whether the application is starting a task. `starter` is the frame that creates it."""
     while starter is not None:
         module = str(starter.f_globals.get("__name__"))
-        package = module.partition(".")[0]
-        if module != event_loop.__name__ and (package == handler_package or package not in _TASK_PACKAGES):
-            is_installed = any(directory in starter.f_code.co_filename for directory in _INSTALLED)
-            return package == handler_package or not (is_installed and _is_library(package, handler_package))
+        answer = _is_application_code(module, starter.f_code.co_filename, handler_package)
+        if answer is not None:
+            return answer
         starter = starter.f_back
     return False
+
+
+@cache  # SQLAlchemy starts a task at the end of every session
+def _is_application_code(module: str, filename: str, handler_package: str) -> bool | None:
+    """Return None for code that starts tasks on behalf of its caller."""
+    if module == event_loop.__name__:
+        return None
+    package = module.partition(".")[0]
+    if package == handler_package:
+        return True
+    if package in _TASK_PACKAGES:
+        return None
+    is_installed = any(directory in filename for directory in _INSTALLED)
+    return not (is_installed and _is_library(package, handler_package))
 
 
 @cache
