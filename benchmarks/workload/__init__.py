@@ -6,4 +6,5 @@ of the ``consumer`` suite share `handlers`.
 `kept_copy` is the consumer of ``copies``, `declared` is the producer of ``declarations``, and `producer_django` is
 one of ``writer``.
 `flow` has the producer and the consumers of the ``recovery`` suite, and `mixes` is the consumer of ``sharing``.
+`forms` has the handlers that ``checkouts`` compares.
 """

@@ -13,6 +13,7 @@ from benchmarks.harness.measure import Bench
 from benchmarks.reporting import report
 from benchmarks.suites import (
     bulk_memory,
+    checkouts,
     consumer,
     copies,
     flushes,
@@ -27,6 +28,7 @@ from benchmarks.suites import (
     tables,
     writer,
 )
+from benchmarks.workload import forms
 from tests.support.paths import ROOT
 
 pytestmark = pytest.mark.extended
@@ -205,3 +207,9 @@ def test_round_trips_include_those_of_each_event(monkeypatch: pytest.MonkeyPatch
     assert rates["relay to PostgreSQL"] >= 2
     assert rates["worker to PostgreSQL"] >= 3
     assert min(rates["relay to Redis"], rates["worker to Redis"]) >= 1
+
+
+def test_checkouts_compares_the_matching_forms(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(forms, "LOADS", {"small": forms.Load(events=5, note_bytes=1, statements=2)})
+    _heading, *rows = checkouts.compare_forms(outboxes.OURS, "database, task")
+    assert [row[0] for row in rows] == ["database, task: small", "no database, task: small"]
