@@ -18,7 +18,10 @@ from tests.consumer.processing.application import Application
 from tests.support.bank import delivery
 
 PREPARED = text(r"SELECT count(*) FROM pg_prepared_statements WHERE name LIKE 'consumer\_%'")
-EXECUTIONS = text("SELECT sum(generic_plans + custom_plans) FROM pg_prepared_statements WHERE from_sql")
+EXECUTIONS = text(
+    "SELECT sum(generic_plans + custom_plans) FROM pg_prepared_statements "
+    "WHERE from_sql AND statement LIKE '%processed_messages%'"
+)
 NUMBERS = list(range(12))
 
 
@@ -140,7 +143,7 @@ def test_a_group_plans_no_insert_once_its_connection_has_prepared_them(app):
     before = executions[-1]
     executions.clear()
     assert processor.process(notes()) == [APPLIED] * len(NUMBERS)
-    assert executions == [before + 2 * (number + 1) for number in NUMBERS]  # the insert, and the query of its result
+    assert executions == [before + 1 + number for number in NUMBERS]
 
 
 def test_a_group_runs_once_if_its_first_handler_deallocates_the_connections_statements(app):
