@@ -93,7 +93,7 @@ class JoinedTransactions(Transactions):
         self._is_chained = False  # the last commit began it
         self._begun: _Begun | None = None  # the last commit also inserted a ledger row in it
         self._can_chain = False  # it has the application's isolation level, which the next one may inherit
-        self._ends_with_savepoint = False  # no ledger statement has followed FIRST_SAVEPOINT
+        self._ends_with_savepoint = False  # nothing has followed FIRST_SAVEPOINT, and no handler has been given it
         self._first_savepoints = 0  # how often it has set that savepoint
         self._invocation: JoinedInvocation | None = None
         self.raw = cast(Connection, ApplicationConnection(self._query))
@@ -197,12 +197,14 @@ class JoinedTransactions(Transactions):
             from consumer.copies.changes import apply_changes  # most consumers keep no copy
 
             driver.is_reused = True
+            self._ends_with_savepoint = False
             return CopyInvocation(partial(apply_changes, handler.copy, self._ledger, self.raw))
         catalog = self._catalog.current(self.raw)
         limit = statement_limit(handler)
         if limit or not self._ends_with_savepoint:
             self._call(driver.send, *limit, FIRST_SAVEPOINT)
             self._first_savepoints += 1
+        self._ends_with_savepoint = False
         driver.is_reused = True
         loan = Loan(driver, catalog, depth=self._first_savepoints, schema=self._ledger.schema)
         self._invocation = JoinedInvocation(handler, self._database(), loan, self._gateway.engine, commits=True)
@@ -236,6 +238,7 @@ class JoinedTransactions(Transactions):
         assert driver is not None
         invocation = self._invocation
         self._invocation = None
+        self._ends_with_savepoint = False
         if self._aborted:
             raise psycopg.OperationalError("this process is exiting and cannot commit")
         statements = [RELEASE_FIRST] if invocation else []
@@ -410,6 +413,7 @@ class JoinedTransactions(Transactions):
         self._is_open = False
         self._is_chained = False
         self._begun = None
+        self._ends_with_savepoint = False
         self._scripts.end_chain()
 
     def _attempt_record(self, unit: Unit) -> list[str]:
@@ -420,9 +424,13 @@ class JoinedTransactions(Transactions):
 
     def _query(self, text: str) -> list[tuple[Any, ...]]:
         assert self._driver is not None
-        self._ends_with_savepoint = False
         if has_bound_values(text):
+            self._ends_with_savepoint = False
             return self._call(self._driver.query_bound, text)
+        if self._ends_with_savepoint and self._driver.uses_libpq:  # its cursors return the first result of a script
+            text = f"{text}\n; {RELEASE_FIRST}; {FIRST_SAVEPOINT}"  # which saves `invocation` a round trip
+        else:
+            self._ends_with_savepoint = False
         return self._call(self._driver.query, text)
 
     def _call(self, work: Callable[..., _T], *arguments: Any) -> _T:

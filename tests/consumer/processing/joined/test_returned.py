@@ -8,7 +8,7 @@ import sqlalchemy
 from sqlalchemy import Text, TypeDecorator, bindparam, insert, text
 from sqlalchemy.event import listen
 
-from consumer import Execute
+from consumer import Execute, Order
 from consumer.processing.joined.loan import Loan
 from tests.consumer.processing.application import Application, error, processor, run
 from tests.support.bank import ADD_NOTE, ADD_ORPHAN, CREDIT, Note, delivery
@@ -63,6 +63,30 @@ def test_each_event_takes_one_round_trip_and_binds_its_values(bank, tmp_path, dr
     assert sum("ReadyForQuery" in message for message in messages) <= 16 + 4  # the first BEGIN and the pool
     assert {message.split("\t")[3] for message in messages if "secret" in message} == {"Bind"}
     assert bank.notes == ["first", *["secret"] * 16]
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="psycopg supports tracing only on Linux")
+@pytest.mark.parametrize(("order", "expected"), [(Order.ANY, 3), (Order.LATEST, 3), (Order.NEXT, 4)])
+@pytest.mark.parametrize("is_returned", [False, True])
+def test_round_trips_of_a_lone_event(app, bank, tmp_path, order, expected, is_returned):
+    consumer = app.consumer()
+
+    @consumer.on("noted", order=order)
+    def note(event, session):
+        return (Execute if is_returned else session.execute)(ADD_NOTE, {"body": "x"})
+
+    running = processor(bank, consumer)
+    for version in range(1, 10):  # prepares the statements
+        running.process([delivery("noted", version=version)])
+    with app.engine.connect() as connection:
+        pgconn = connection.connection.driver_connection.pgconn
+    with (tmp_path / "trace").open("wb") as trace:
+        pgconn.trace(trace.fileno())
+        try:
+            assert running.process([delivery("noted", version=10)]) == ["applied"]
+        finally:
+            pgconn.untrace()
+    assert (tmp_path / "trace").read_bytes().count(b"ReadyForQuery") == expected - is_returned
 
 
 @CASES
