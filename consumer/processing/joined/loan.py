@@ -137,6 +137,13 @@ class Loan:
             failure.__cause__ = error
             self.failure = self.failure or failure
 
+    def record(self, work: Work, effect: Effect, summary: str) -> None:
+        """Note a statement of `lone_work`."""
+        if not self.is_alone:  # another task has taken the driver's connection meanwhile
+            self.savepoints.record(work, effect, summary)
+        elif effect > work.effect:
+            work.add(effect, summary)
+
     def first_write(self, work: Work | None) -> str:
         """Return `Work.first_write`, after asking the server if necessary."""
         if work and not work.first_write:

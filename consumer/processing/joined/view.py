@@ -213,10 +213,7 @@ class View(Proxy):
             except BaseException as error:
                 self._note_error(work, effect, statement, error)
                 raise
-            if not loan.is_alone:  # another task has taken the driver's connection meanwhile
-                loan.savepoints.record(work, effect, statement.summary)
-            elif effect > work.effect:
-                work.add(effect, statement.summary)
+            loan.record(work, effect, statement.summary)
             if self.autocommit and self._commits_each_statement:
                 self._commit()
             return result
