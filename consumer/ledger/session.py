@@ -6,14 +6,12 @@ Invariant: no change outlives the transaction, because a pooler may give the ses
 from __future__ import annotations
 
 from collections.abc import Iterator
-from contextlib import closing, contextmanager
-from typing import Any, NamedTuple, cast
+from contextlib import contextmanager
+from typing import NamedTuple, cast
 
 from consumer.ledger.statements import Connection, execute, milliseconds
 from outbox.postgres.schema import CURRENT_SCHEMA
 
-#: The settings that handlers inherit from the application's engine.
-_INHERITED = ("transaction_isolation", "search_path", "TimeZone", "statement_timeout", "lock_timeout")
 #: About the largest timeout that PostgreSQL accepts.
 _MAX_TIMEOUT_SECONDS = 2_000_000
 #: Identifies the running server and the database.
@@ -40,17 +38,6 @@ def read_only_snapshot(connection: Connection) -> Iterator[None]:
         yield
 
 
-def inherited_settings(cursor: Any) -> dict[str, str]:
-    """Return the settings that handlers inherit, by name, and close the cursor.
-
-    Args:
-        cursor: A DB-API cursor that returns tuples. The application's engine may use any driver.
-    """
-    with closing(cursor):
-        cursor.execute("SELECT " + ", ".join(f"current_setting('{name}')" for name in _INHERITED))
-        return dict(zip(_INHERITED, cursor.fetchone(), strict=True))
-
-
 def transaction_tag(connection: Connection) -> bytes | None:
     """Return the last reported application_name, without a round trip.
 
@@ -59,12 +46,6 @@ def transaction_tag(connection: Connection) -> bytes | None:
     if connection.closed:
         return None
     return connection.pgconn.parameter_status(b"application_name")
-
-
-def set_local(connection: Connection, **settings: str) -> None:
-    """Change settings until the transaction ends."""
-    query = "SELECT set_config(name, value, true) FROM unnest(%s::text[], %s::text[]) AS s (name, value)"
-    execute(connection, query, (list(settings), list(settings.values())))
 
 
 def identify_transaction(connection: Connection) -> str:
@@ -81,15 +62,8 @@ def limit_statements(seconds: float) -> str:
     """
 
 
-def identify(connection: Connection) -> tuple[str, str]:
-    """Return a value that identifies the running server and the database, and the connection's search path."""
-    with connection.transaction():
-        [(identity, search_path)] = execute(connection, f"SELECT {_IDENTITY}, current_setting('search_path')")
-    return identity, search_path
-
-
 class Description(NamedTuple):
-    """A connection's database: the first value of `identify`, its address for messages, and the current role."""
+    """A connection's database: a value that identifies it on its running server, its address for messages, and the current role."""
 
     identity: str
     address: str

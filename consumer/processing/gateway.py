@@ -20,6 +20,8 @@ from outbox.postgres import watchdog
 
 _P = ParamSpec("_P")
 _T = TypeVar("_T")
+#: The key of `pipeline_of` in a connection's ``info``.
+PIPELINE = "consumer.pipeline"
 #: A plan that is prepared while a partition of the ledger is small would later scan it once per event.
 _AVOID_SCANS = Statement(b"SET LOCAL enable_seqscan = off")
 
@@ -109,7 +111,7 @@ def in_autocommit(connection: sqlalchemy.Connection) -> Connection:
 def pipeline_of(connection: sqlalchemy.Connection) -> Pipeline:
     """Return the connection's pipeline, whose prepared statements last as long as the driver connection."""
     raw = driver_connection(connection)
-    pipeline: Pipeline = connection.info.setdefault("consumer.pipeline", Pipeline(raw, watchdog.watch(raw)))
+    pipeline: Pipeline = connection.info.setdefault(PIPELINE, Pipeline(raw, watchdog.watch(raw)))
     return pipeline
 
 

@@ -20,9 +20,8 @@ import select
 import socket
 import threading
 import weakref
-from collections.abc import Callable, Iterator
-from contextlib import closing, contextmanager, suppress
-from functools import partial
+from collections.abc import Callable
+from contextlib import closing, suppress
 from typing import Any, cast
 
 import psycopg
@@ -179,18 +178,6 @@ def watch(connection: psycopg.Connection[Any], **options: Any) -> Watch:
 
         attributes.update(outbox_watch=context, wait=wait)
     return cast(Watch, attributes["outbox_watch"])
-
-
-@contextmanager
-def wrapping_waits(connection: psycopg.Connection[Any], wrapper: Callable[..., Any]) -> Iterator[None]:
-    """A context in which each round trip of a watched connection calls `wrapper` with ``wait`` and its arguments."""
-    connection = unproxied(connection)
-    watched = connection.wait
-    vars(connection)["wait"] = partial(wrapper, watched)
-    try:
-        yield
-    finally:
-        vars(connection)["wait"] = watched
 
 
 class _Silence:

@@ -35,7 +35,7 @@ class TrackedSteps(Coroutine[Any, Any, Any]):
     """Wraps a task's coroutine, and records in `AsyncCall.running` while one of its steps is executing.
 
     Attributes:
-        owned: It must end with the call: the application started it, or it has used the handler's Session.
+        owned: It must end with the call: the application started it.
     """
 
     owned = True
@@ -75,15 +75,12 @@ class TrackedSteps(Coroutine[Any, Any, Any]):
         call.step_count += 1
         try:
             call.running = self
-            return self._advance(resume, value)
+            return resume(value)
         finally:
             call.running = outer
             if call.expired:
                 with call.lock:  # the deadline thread may be about to interrupt this step
                     timeouts.discard_interrupt()
-
-    def _advance(self, resume: Callable[[Any], Any], value: Any) -> Any:
-        return resume(value)
 
 
 class AsyncCall:
@@ -130,7 +127,7 @@ class AsyncCall:
         if self.timeout_seconds is not None:
             deadlines.schedule(self._enforce, self.deadline - clock.monotonic())
         try:
-            result = await self._steps(coroutine)
+            result = await TrackedSteps(self, coroutine)
         except BaseException as error:
             if not self.expired:
                 raise
@@ -165,9 +162,6 @@ class AsyncCall:
 
     def _cancel(self) -> None:
         self._cancelled = not self.ended and self._task.cancel()
-
-    def _steps(self, coroutine: Coroutine[Any, Any, Any]) -> TrackedSteps:
-        return TrackedSteps(self, coroutine)
 
     def _create_task(self, create: Callable[[Any], asyncio.Task[Any]], coroutine: Any) -> asyncio.Task[Any]:
         if self.ended or not asyncio.iscoroutine(coroutine):

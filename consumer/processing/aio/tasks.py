@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import sys
-from collections.abc import Awaitable, Callable, Coroutine
+from collections.abc import Awaitable, Callable
 from typing import Any, TypeVar
 
 from consumer.handlers import Registered
@@ -45,7 +45,7 @@ class OwningCall(AsyncCall):
                     await asyncio.sleep(0)
             leftovers = self.owned_tasks()
             for task in leftovers:
-                self._cancel_leftover(task)
+                task.cancel()
             if leftovers:
                 await asyncio.wait(leftovers, timeout=_CANCEL_SECONDS)
             for task in leftovers:
@@ -61,16 +61,10 @@ class OwningCall(AsyncCall):
     def owned_tasks(self) -> list[asyncio.Task[Any]]:
         return [task for task, steps in self._tasks.items() if steps.owned and not task.done()]
 
-    def _cancel_leftover(self, task: asyncio.Task[Any]) -> None:
-        task.cancel()
-
-    def _task_steps(self, coroutine: Coroutine[Any, Any, Any]) -> TrackedSteps:
-        return TrackedSteps(self, coroutine)
-
     def _create_task(self, create: Callable[[Any], asyncio.Task[Any]], coroutine: Any) -> asyncio.Task[Any]:
         if self.ended or not asyncio.iscoroutine(coroutine):
             return create(coroutine)
-        steps = self._task_steps(coroutine)
+        steps = TrackedSteps(self, coroutine)
         steps.owned = is_application(sys._getframe(1), self._package)
         task = create(steps)
         self._tasks[task] = steps

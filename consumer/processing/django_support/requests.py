@@ -71,18 +71,15 @@ async def run_with_connections(wrappers: Mapping[str, Any], call: Callable[[], A
     from asgiref.sync import ThreadSensitiveContext, sync_to_async
 
     async with ThreadSensitiveContext():
-        await sync_to_async(install_connections)(wrappers)
+        await sync_to_async(_install_connections)(wrappers)
         try:
             return await call()
         finally:  # the thread continues after a cancellation, and older asgiref blocks the loop to wait for it
             await sync_to_async(lambda: None)()
 
 
-def install_connections(wrappers: Mapping[str, Any]) -> dict[str, Any]:
-    """Set this thread's connections, and return the previous ones."""
+def _install_connections(wrappers: Mapping[str, Any]) -> None:
     from django.db import connections
 
-    previous = {alias: connections[alias] for alias in wrappers}
     for alias, wrapper in wrappers.items():
         connections[alias] = wrapper
-    return previous

@@ -51,6 +51,9 @@ class Database(ABC):
         """Return the context of a job without a transaction."""
         return nullcontext()
 
+    def after_rollback(self, driver: Driver) -> None:  # noqa: B027 - optional
+        """Do what follows the rollback of an event's transaction."""
+
     def end_fetch(self) -> None:  # noqa: B027 - optional
         """Do what follows a request, after a fetch."""
 

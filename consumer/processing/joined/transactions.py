@@ -378,6 +378,7 @@ class JoinedTransactions(Transactions):
             forget_prepared(self._driver.native)
             try:
                 self._call(self._driver.rollback)
+                self._database().after_rollback(self._driver)
             except psycopg.Error:
                 self._release(discard=True)
 

@@ -11,7 +11,9 @@ from typing import Any
 from sqlalchemy import Connection, Engine
 from sqlalchemy.engine.base import OptionEngine
 
+from consumer.processing.gateway import PIPELINE
 from consumer.processing.joined.adapters.sqlalchemy_engine import EngineDatabase, borrower
+from consumer.processing.joined.drivers import Driver
 
 
 class OwnDatabase(EngineDatabase):
@@ -25,6 +27,11 @@ class OwnDatabase(EngineDatabase):
     @property
     def lending_engine(self) -> Engine:
         return self._lending
+
+    def after_rollback(self, driver: Driver) -> None:
+        pooled, _ = self._checked_out[driver]
+        if pipeline := pooled.info.get(PIPELINE):  # the barrier has used this connection
+            pipeline.deallocate()
 
 
 class _SessionBind(OptionEngine):

@@ -5,8 +5,8 @@ from sqlalchemy.ext.asyncio import AsyncEngine
 from sqlalchemy.orm import Session
 
 from consumer import Consumer, separate_transaction
-from tests.consumer.processing.application import error, run
-from tests.support.bank import ADD_NOTE
+from tests.consumer.processing.application import error, processor, run
+from tests.support.bank import ADD_NOTE, delivery
 
 ENGINES = {
     "connection": lambda session: session.connection().engine,
@@ -76,3 +76,20 @@ def test_session_keeps_one_connection_for_its_transaction(bank):
 
     assert run(bank, consumer(), connect_twice) == ["applied"]
     assert connections[0] is connections[1]
+
+
+def test_barrier_keeps_the_connection_after_a_failed_attempt(bank):
+    """psycopg's rollback drops every prepared statement, and the barrier has its own on the same connection."""
+    app = consumer()
+    backends = set()
+
+    @app.on("note", raw=True)
+    def note(event, connection):
+        backends.update(connection.execute("SELECT pg_backend_pid()", prepare=True).fetchone())
+        if event.payload == "bad":
+            raise LookupError
+
+    worker = processor(bank, app)
+    for payload in ("good", "bad", "good"):
+        worker.process([delivery("note", payload), delivery("note", "good"), delivery("note", "good")])
+    assert len(backends) == 1

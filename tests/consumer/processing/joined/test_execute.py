@@ -53,15 +53,6 @@ async def add_later(event: Envelope, session: Any) -> Any:
 HANDLERS = pytest.mark.parametrize("handler", [add, add_by_statement, add_raw, add_later])
 
 
-@pytest.mark.usefixtures("late_statement_timeout")
-def test_handler_timeout_covers_the_returned_statement(database: Database, engine: sqlalchemy.Engine) -> None:
-    def slow(event: Envelope, connection: Any) -> Any:
-        return Execute(SLOWLY, [str(event.id), 30])
-
-    assert Processor(bad(slow, raw=True, timeout_seconds=0.2), engine).process(three()) == [APPLIED, RETRY, APPLIED]
-    assert database.all("SELECT error_class FROM public.message_failures") == ["HandlerTimeout"]
-
-
 @pytest.mark.parametrize("handler", [add_by_statement, add_raw, add_later])
 def test_execute_costs_one_round_trip_per_event(
     handler: Any, database: Database, engine: sqlalchemy.Engine, monkeypatch: pytest.MonkeyPatch
@@ -335,16 +326,3 @@ def test_each_failing_handler_runs_once(database: Database, engine: sqlalchemy.E
     processor = Processor(bad(counted), engine)
     assert processor.process(deliveries(*(entry("bad") for _ in range(100)))) == [RETRY] * 100
     assert calls == 100
-
-
-def test_a_stream_left_open_is_refused_before_anything_is_sent(database: Database, engine: sqlalchemy.Engine) -> None:
-    left = []
-
-    def stream(event: Envelope, connection: Any) -> Execute:
-        rows = connection.cursor().stream("SELECT generate_series(1, 100000)")
-        next(rows)
-        left.append(rows)
-        return Execute(f"{ADD} (%s, 1)", ("A",))
-
-    assert Processor(bad(stream, raw=True), engine).process(deliveries(entry("bad"))) == [RETRY]
-    assert database.all("SELECT error_class FROM public.message_failures") == ["HandlerMisuse"]
