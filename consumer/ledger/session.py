@@ -63,7 +63,7 @@ def limit_statements(seconds: float) -> str:
 
 
 class Description(NamedTuple):
-    """A connection's database: a value that identifies it on its running server, its address for messages, and the current role."""
+    """A connection's database: its identity on the running server, its address for messages, and the current role."""
 
     identity: str
     address: str

@@ -189,7 +189,7 @@ def test_backlog_takes_two_round_trips_per_event(counted):
     small = counted.cost_of(25)
     large = counted.cost_of(45)
     assert large.pop("SQL round trips") - small.pop("SQL round trips") == 2 * 20
-    assert large.pop("SQL statements") - small.pop("SQL statements") == 7 * 20
+    assert large.pop("SQL statements") - small.pop("SQL statements") == 6 * 20
     assert large == small
     assert (large["Redis round trips"], large["xack"]) == (3, 1)
 
