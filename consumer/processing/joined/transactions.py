@@ -31,7 +31,7 @@ from consumer.processing.bookkeeping import LockWait
 from consumer.processing.failures import errors
 from consumer.processing.gateway import Gateway, in_autocommit
 from consumer.processing.joined.database import Database
-from consumer.processing.joined.drivers import Driver
+from consumer.processing.joined.drivers import Driver, Psycopg
 from consumer.processing.joined.greenlets import outside_loop, repeat_on_loop
 from consumer.processing.joined.invocation import JoinedInvocation
 from consumer.processing.joined.loan import Loan
@@ -427,7 +427,7 @@ class JoinedTransactions(Transactions):
         if has_bound_values(text):
             self._ends_with_savepoint = False
             return self._call(self._driver.query_bound, text)
-        if self._ends_with_savepoint and self._driver.uses_libpq:  # its cursors return the first result of a script
+        if self._ends_with_savepoint and isinstance(self._driver, Psycopg):  # only its `query` accepts a script
             text = f"{text}\n; {RELEASE_FIRST}; {FIRST_SAVEPOINT}"  # which saves `invocation` a round trip
         else:
             self._ends_with_savepoint = False
