@@ -35,7 +35,7 @@ __all__ = [
 if TYPE_CHECKING:
     from consumer.handlers import Consumer, Execute, FailureDetails, Order, Retry, RetryLater, current_job
     from consumer.idempotency import first_time, first_time_async
-    from consumer.processing.joined.separate import separate_transaction
+    from consumer.processing.lending.separate import separate_transaction
 else:
 
     def __getattr__(name: str) -> object:
@@ -43,7 +43,7 @@ else:
         if name not in __all__:
             raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
         if name == "separate_transaction":
-            from consumer.processing.joined.separate import separate_transaction
+            from consumer.processing.lending.separate import separate_transaction
 
             return separate_transaction
         from consumer import handlers, idempotency

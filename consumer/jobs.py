@@ -11,7 +11,7 @@ from consumer.ledger import Operations
 from consumer.operations.jobs import open_queues
 from consumer.operations.jobs.cancellation import Cancellation
 from consumer.processing.django_support.requests import is_configured
-from consumer.processing.joined.startup import default_settings, open_database
+from consumer.processing.lending.startup import default_settings, open_database
 from consumer.settings import ConsumerSettings
 from outbox.errors import SettingsError
 from outbox.postgres import connections

@@ -17,7 +17,7 @@ from consumer.ledger import Ledger, Operations
 from consumer.ledger.schedules import SCHEDULED
 from consumer.operations.doctor import examine
 from consumer.operations.views import printed_reason
-from consumer.processing.joined.startup import default_settings
+from consumer.processing.lending.startup import default_settings
 from consumer.settings import ConsumerSettings
 from consumer.worker.pausing.limits import limit_effect, topics_at_limit
 from outbox.cli.commands import AsJson, Everything, Json, Strict, TransactionSeconds, report

@@ -26,7 +26,7 @@ from consumer.operations.lost_versions import repair_lost_version
 from consumer.operations.publishers import published_outboxes, stream_owners
 from consumer.operations.reconcile import Found, Report, repairable
 from consumer.operations.reconcile import reconcile as compare
-from consumer.processing.joined.startup import default_settings
+from consumer.processing.lending.startup import default_settings
 from consumer.settings import ConsumerSettings
 from outbox.cli import completion
 from outbox.cli.commands import Json, Rate, confirm_or_abort, report_elapsed, signal_flag, with_progress

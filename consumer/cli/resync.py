@@ -15,7 +15,7 @@ from consumer.cli.resync_results import Result, result_json, result_lines
 from consumer.copies.definition import KeptCopy
 from consumer.copies.phases import Resync
 from consumer.operations.resync import Resyncer, Unfinished, opened
-from consumer.processing.joined.startup import default_settings
+from consumer.processing.lending.startup import default_settings
 from outbox import clock
 from outbox.cli.commands import Json, WrongCommandLine, confirm_or_abort, signal_flag, with_progress
 from outbox.errors import DatabaseUnavailable, SettingsError, TransportError

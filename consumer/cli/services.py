@@ -15,7 +15,7 @@ from consumer.cli.options import Schema, load_settings
 from consumer.cli.reloading import run_with_reload
 from consumer.handlers import Consumer
 from consumer.operations.startup import examine_all, log_handlers
-from consumer.processing.joined.startup import default_settings
+from consumer.processing.lending.startup import default_settings
 from consumer.runtime.children import Load
 from consumer.runtime.forking import reset_signals_after_fork
 from consumer.runtime.monkey_patching import check_monkey_patching

@@ -73,7 +73,7 @@ def database_url() -> str:
     Raises:
         SettingsError: It is not PostgreSQL.
     """
-    from consumer.processing.joined.adapters.django_alias import DjangoDatabase
+    from consumer.processing.lending.adapters.django_alias import DjangoDatabase
 
     if connections[database()].vendor != "postgresql":
         raise SettingsError(f"DATABASES[{database()!r}] must be PostgreSQL; check its ENGINE")

@@ -191,7 +191,7 @@ def is_database(value: object) -> bool:
 
 
 def check_database_type(consumer: str, database: object) -> None:
-    """Check only the type. `consumer.processing.joined` reads the value at startup."""
+    """Check only the type. `consumer.processing.lending` reads the value at startup."""
     if database is None:
         return
     is_alias = isinstance(database, str) and database and "://" not in database and "=" not in database

@@ -18,7 +18,7 @@ from consumer.operations.connection_checks import check_connections
 from consumer.operations.feeds import check_feeds
 from consumer.operations.publishers import published_outboxes
 from consumer.operations.views import printed_reason
-from consumer.processing.joined.startup import check_django, open_database
+from consumer.processing.lending.startup import check_django, open_database
 from consumer.settings import ConsumerSettings
 from consumer.worker.maintenance import MARGIN_SECONDS
 from consumer.worker.pausing.limits import has_several_job_types, limit_effect, topics_at_limit

@@ -13,7 +13,7 @@ at the top level are the main path, which `runner` holds from top to bottom::
 `processor.Processor` is the entry point. The caller acknowledges the deliveries after it returns. If a
 transaction fails, `recovery` decides what runs in its place.
 
-`transactions` is an interface. For a worker, `joined` implements it by lending the handler a connection.
+`transactions` is an interface. For a worker, `lending` implements it by lending the handler a connection.
 
 The other packages each serve one purpose:
 

@@ -29,12 +29,12 @@ from consumer.processing.failures.policy import ProcessDied, ProcessingLimits
 from consumer.processing.failures.reporting import Reporter
 from consumer.processing.failures.unreadable import find_readers
 from consumer.processing.gateway import Gateway
-from consumer.processing.joined.adapters.sqlalchemy_engine import install_listeners
-from consumer.processing.joined.database import Database
-from consumer.processing.joined.databases import Databases
-from consumer.processing.joined.join_check import JoinCheck
-from consumer.processing.joined.startup import check_database, check_django
-from consumer.processing.joined.transactions import JoinedTransactions
+from consumer.processing.lending.adapters.sqlalchemy_engine import install_listeners
+from consumer.processing.lending.database import Database
+from consumer.processing.lending.databases import Databases
+from consumer.processing.lending.join_check import JoinCheck
+from consumer.processing.lending.startup import check_database, check_django
+from consumer.processing.lending.transactions import WorkerTransactions
 from consumer.processing.outcomes import LOCKED, Cause, Item, Outcome
 from consumer.processing.recovery import Recovery
 from consumer.processing.runner import Callbacks, Steps, UnitRunner
@@ -247,7 +247,7 @@ class Processor:
 
         Raises:
             DatabaseUnavailable: See `LoginCheck.check`, which is repeated on each call.
-            SettingsError: See `consumer.processing.joined.startup` and `JoinCheck`.
+            SettingsError: See `consumer.processing.lending.startup` and `JoinCheck`.
         """
         self.login.check()
         if self._is_checked:
@@ -318,14 +318,14 @@ class Processor:
             return nullcontext()
         return self._databases.application().request()
 
-    def _new_transactions(self) -> JoinedTransactions:
+    def _new_transactions(self) -> WorkerTransactions:
         return self._transactions_on(self._databases.of, owns_connection=self._databases.is_own)
 
     def _transactions_on(
         self, database_of: Callable[[Item | None], Database], *, owns_connection: bool
-    ) -> JoinedTransactions:
+    ) -> WorkerTransactions:
         arguments = (self._engine, self._ledger, self._lock_wait, self._catalog, self._url)
-        return JoinedTransactions(database_of, *arguments, owns_connection=owns_connection)
+        return WorkerTransactions(database_of, *arguments, owns_connection=owns_connection)
 
     def process(
         self,

@@ -15,7 +15,7 @@ import psycopg
 from psycopg.conninfo import make_conninfo
 from psycopg.rows import tuple_row
 
-from consumer.processing.joined.watches import Psycopg2Watch
+from consumer.processing.lending.watches import Psycopg2Watch
 from outbox.errors import NoTransaction
 from outbox.postgres import connections, drivers
 from outbox.postgres.discarded import TRANSACTION_ID, transaction_status

@@ -14,8 +14,8 @@ from consumer.processing.aio.event_loop import run_in_this_thread
 from consumer.processing.aio.tasks import OwningCall
 from consumer.processing.calls.wrapper import Contained
 from consumer.processing.failures.errors import brief
-from consumer.processing.joined.adapters.sqlalchemy_engine import EngineDatabase, session_class_of
-from consumer.processing.joined.invocation import JoinedInvocation
+from consumer.processing.lending.adapters.sqlalchemy_engine import EngineDatabase, session_class_of
+from consumer.processing.lending.invocation import HandlerInvocation
 from outbox.errors import SettingsError
 
 
@@ -62,7 +62,7 @@ class SessionDatabase(EngineDatabase):
         return kind(sync_session_class=lambda **_: kind.sync_session_class(self.engine))
 
 
-class SessionInvocation(JoinedInvocation):
+class SessionInvocation(HandlerInvocation):
     """Runs an async handler in this thread, since only that may use a connection to SQLite."""
 
     def _wait(self, call: OwningCall, work: Callable[[], Any]) -> Any:

@@ -14,13 +14,13 @@ from consumer.handlers import Consumer, Registered
 from consumer.handlers.validation import is_database
 from consumer.ledger.catalog import ASSIGN_TRANSACTION_IDS, COUNT_TRANSACTION_IDS, Catalog, read_catalog
 from consumer.ledger.statements import ApplicationConnection
-from consumer.processing.joined.connection import LentConnection
-from consumer.processing.joined.database import Database, active_scope
-from consumer.processing.joined.drivers import Driver
-from consumer.processing.joined.invocation import JoinedInvocation
-from consumer.processing.joined.loan import Loan
-from consumer.processing.joined.savepoints import FIRST_SAVEPOINT, Work
-from consumer.processing.joined.startup import check_handlers, open_database
+from consumer.processing.lending.connection import LentConnection
+from consumer.processing.lending.database import Database, active_scope
+from consumer.processing.lending.drivers import Driver
+from consumer.processing.lending.invocation import HandlerInvocation
+from consumer.processing.lending.loan import Loan
+from consumer.processing.lending.savepoints import FIRST_SAVEPOINT, Work
+from consumer.processing.lending.startup import check_handlers, open_database
 from consumer.processing.planning import Unit
 from consumer.processing.transactions import Invocation, Transactions
 from consumer.testing.copies import copy_invocation, require_postgresql
@@ -65,7 +65,7 @@ class RehearsalTransactions(Transactions):
             database = open_database(self._target)  # tests configure it again for each case
             check_handlers(self._consumer, database)
             if handler.transactional:
-                return self._in_transaction(handler, database, JoinedInvocation)
+                return self._in_transaction(handler, database, HandlerInvocation)
             self._call_context.enter_context(database.request())
         if not handler.transactional:
             return DirectInvocation(handler)
@@ -88,7 +88,7 @@ class RehearsalTransactions(Transactions):
             )
         return given
 
-    def _in_transaction(self, handler: Registered, database: Database, kind: type[JoinedInvocation]) -> Invocation:
+    def _in_transaction(self, handler: Registered, database: Database, kind: type[HandlerInvocation]) -> Invocation:
         driver = database.check_out()
         self._driver = driver
         self._call_context.callback(lambda: driver.release(driver.is_closed))

@@ -20,7 +20,7 @@ from django.test import TestCase
 from shop.models import Wallet, audit_trail, audited
 
 from consumer import Consumer, separate_transaction
-from consumer.processing.joined.transactions import JoinedTransactions
+from consumer.processing.lending.transactions import WorkerTransactions
 from consumer.processing.processor import Processor
 from consumer.testing import Rehearsal, eager
 from outbox import Event
@@ -198,7 +198,7 @@ def separate_read(form):
 
 def commit_in_doubt(is_committed):
     pk = new_wallet()
-    commit = JoinedTransactions.commit
+    commit = WorkerTransactions.commit
     calls = itertools.count()
     seen = []
 
@@ -215,7 +215,7 @@ def commit_in_doubt(is_committed):
 
     event = delivery("e")
     processor = Processor(new_consumer([work, work]), engine)
-    with contextlib.closing(processor), patch.object(JoinedTransactions, "commit", lose_connection):
+    with contextlib.closing(processor), patch.object(WorkerTransactions, "commit", lose_connection):
         with contextlib.suppress(DatabaseUnavailable):
             processor.process([event])
         processor.process([event])
@@ -238,10 +238,10 @@ def lost_connection():
 
 def commits_wait_for_disk():
     pk = new_wallet()
-    commit = JoinedTransactions.commit
+    commit = WorkerTransactions.commit
     with (
         patch("consumer.processing.durability._FLUSH_SECONDS", 600),
-        patch.object(JoinedTransactions, "commit", autospec=True, side_effect=commit) as spy,
+        patch.object(WorkerTransactions, "commit", autospec=True, side_effect=commit) as spy,
     ):
         assert in_worker(lambda: deposit(pk), lambda: deposit(pk)) == ["applied"] * 2
     return [call.kwargs["durable"] for call in spy.call_args_list]

@@ -24,7 +24,7 @@ from sqlalchemy.ext.asyncio import create_async_engine
 from sqlalchemy.pool import NullPool
 
 from consumer import Consumer, Execute, Retry
-from consumer.processing.joined.drivers import DRIVERS
+from consumer.processing.lending.drivers import DRIVERS
 from outbox import Event, record, record_async
 from outbox.postgres import connections, watchdog
 from tests.support.proxy import Proxy, port_of, through

@@ -28,10 +28,10 @@ from consumer.ledger.processed import ProcessedMessages
 from consumer.ledger.versions import Versions
 from consumer.processing.barrier import Barrier
 from consumer.processing.gateway import Gateway
-from consumer.processing.joined import transactions as joined_transactions
-from consumer.processing.joined.loan import Loan
-from consumer.processing.joined.savepoints import Savepoints, Work
-from consumer.processing.joined.transactions import JoinedTransactions
+from consumer.processing.lending import transactions as worker_transactions
+from consumer.processing.lending.loan import Loan
+from consumer.processing.lending.savepoints import Savepoints, Work
+from consumer.processing.lending.transactions import WorkerTransactions
 from consumer.settings import ConsumerSettings
 from consumer.worker import Worker, feeds
 from consumer.worker.deliveries import FETCHED, RUNNING, Deliveries
@@ -80,7 +80,7 @@ def acknowledges_first() -> None:
 
 def _disable_chained_claims() -> None:
     """Route every event through `ProcessedMessages.insert` and `Versions.lock`, so that one patch covers all events."""
-    _patch(joined_transactions, "first_statement", lambda *_: None)
+    _patch(worker_transactions, "first_statement", lambda *_: None)
 
 
 def _misread_versions(change: Callable[[int], int | None]) -> None:
@@ -228,12 +228,12 @@ def unlocks_early() -> None:
 
 def skips_server_check() -> None:
     """Assume that the application's connections reach the consumer's own server."""
-    _patch(JoinedTransactions, "check_same_server", lambda _: None)
+    _patch(WorkerTransactions, "check_same_server", lambda _: None)
 
 
 def skips_transaction_check() -> None:
     """Assume that the application's connection is not in autocommit mode."""
-    _patch(JoinedTransactions, "_require_transaction", lambda _: None)
+    _patch(WorkerTransactions, "_require_transaction", lambda _: None)
 
 
 def acknowledges_unfinished() -> None:

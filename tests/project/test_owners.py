@@ -23,7 +23,7 @@ def sources():
     [
         (
             r"psycopg\.(\w+\.)?connect\(",
-            ["outbox/postgres/connections.py", "consumer/processing/joined/adapters/async_engine.py"],
+            ["outbox/postgres/connections.py", "consumer/processing/lending/adapters/async_engine.py"],
         ),
         (r"sys\.executable", ["outbox/cli/interpreter.py"]),
         (r"""\.wait = |wait=wait\b|\["wait"\]|del \w+\.wait\b""", ["outbox/postgres/watchdog.py"]),

@@ -37,7 +37,7 @@ class Guard(NamedTuple):
 
 
 _BARRIER, _OUTCOMES = "consumer/processing/test_barrier.py", "consumer/processing/outcomes/test_outcomes.py"
-_JOINED, _KEY_ORDER = "consumer/processing/joined", "consumer/worker/key_order"
+_JOINED, _KEY_ORDER = "consumer/processing/lending", "consumer/worker/key_order"
 _DELIVERIES = "consumer/worker/test_deliveries.py"
 _COPIES = "faults/copies/test_safeguards.py"
 _CATCH_UP, _SEALER = "outbox/relay/recovery/test_catch_up.py", "outbox/relay/test_sealer.py"

@@ -19,9 +19,9 @@ from consumer import Consumer, Envelope
 from consumer.ledger import Ledger
 from consumer.ledger.catalog import CatalogCache
 from consumer.processing.bookkeeping import LockWait
-from consumer.processing.joined.adapters.sqlalchemy_engine import install_listeners
-from consumer.processing.joined.databases import Databases
-from consumer.processing.joined.transactions import JoinedTransactions
+from consumer.processing.lending.adapters.sqlalchemy_engine import install_listeners
+from consumer.processing.lending.databases import Databases
+from consumer.processing.lending.transactions import WorkerTransactions
 from outbox.envelope import uuid7
 from outbox.postgres import connections
 from outbox.transport import Delivery
@@ -81,7 +81,7 @@ def call(engine: sqlalchemy.Engine) -> CallHandler:
         install_listeners(consumer)
         databases = Databases(consumer, engine)
         arguments = (engine, Ledger("kinds"), LockWait(2), CatalogCache())
-        transactions = JoinedTransactions(databases.of, *arguments, owns_connection=True)
+        transactions = WorkerTransactions(databases.of, *arguments, owns_connection=True)
         with closing(databases), closing(transactions):
             transactions.select(*databases.in_use())
             transactions.begin_without_unit()

@@ -19,7 +19,7 @@ from sqlalchemy.orm import Session
 from consumer import Consumer, Envelope, Reject
 from consumer.operations.jobs import open_job_admin, status_of
 from consumer.processing import durability
-from consumer.processing.joined.transactions import JoinedTransactions
+from consumer.processing.lending.transactions import WorkerTransactions
 from consumer.processing.outcomes import APPLIED, DUPLICATE, Outcome
 from consumer.processing.processor import Processor
 from consumer.settings import ConsumerSettings
@@ -149,18 +149,18 @@ Before = Callable[..., list[Any]]
 
 @pytest.fixture
 def before(monkeypatch: pytest.MonkeyPatch) -> Before:
-    """Run an action before the nth call of a `JoinedTransactions` method. Return a list of each call's connection."""
+    """Run an action before the nth call of a `WorkerTransactions` method. Return a list of each call's connection."""
 
     def patch(method: str, action: Callable[[], object] = lambda: None, nth: int = 1) -> list[Any]:
-        original, connections = getattr(JoinedTransactions, method), []
+        original, connections = getattr(WorkerTransactions, method), []
 
-        def patched(self: JoinedTransactions, *arguments: Any, **options: Any) -> Any:
+        def patched(self: WorkerTransactions, *arguments: Any, **options: Any) -> Any:
             connections.append(self._driver and self._driver.native)
             if len(connections) == nth:
                 action()
             return original(self, *arguments, **options)
 
-        monkeypatch.setattr(JoinedTransactions, method, patched)
+        monkeypatch.setattr(WorkerTransactions, method, patched)
         return connections
 
     return patch

@@ -12,9 +12,9 @@ from consumer.processing.bookkeeping import LockWait
 from consumer.processing.decoding import decode
 from consumer.processing.failures.policy import ProcessingLimits
 from consumer.processing.gateway import Gateway
-from consumer.processing.joined.adapters.sqlalchemy_engine import install_listeners
-from consumer.processing.joined.databases import Databases
-from consumer.processing.joined.transactions import JoinedTransactions
+from consumer.processing.lending.adapters.sqlalchemy_engine import install_listeners
+from consumer.processing.lending.databases import Databases
+from consumer.processing.lending.transactions import WorkerTransactions
 from consumer.processing.outcomes import Item
 from outbox.errors import DatabaseUnavailable, HandlerMisuse
 from tests.consumer.processing.application import ASYNC_DRIVERS, SYNC_DRIVERS, Application
@@ -48,7 +48,7 @@ class Engine:
         install_listeners(self.consumer)
         databases = Databases(self.consumer, arguments[0])
         bank.callback(databases.close)
-        self.transactions = JoinedTransactions(
+        self.transactions = WorkerTransactions(
             databases.of, *arguments, CatalogCache(), owns_connection=databases.is_own
         )
         bank.callback(self.transactions.close)

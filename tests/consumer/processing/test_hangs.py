@@ -12,7 +12,7 @@ import sqlalchemy
 from sqlalchemy import text
 
 from consumer import Consumer, Execute
-from consumer.processing.joined.watches import AsyncpgWatch
+from consumer.processing.lending.watches import AsyncpgWatch
 from outbox.postgres import watchdog
 from tests.consumer.processing.test_barrier import System, process_group
 from tests.consumer.processing.test_barrier import server as server

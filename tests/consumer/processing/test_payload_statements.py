@@ -7,7 +7,7 @@ from consumer.ledger import Ledger, ScheduledRetry
 from consumer.ledger.entries import flatten_fields
 from consumer.ledger.retries import PARKED_BYTES
 from consumer.ledger.statements import ApplicationConnection
-from consumer.processing.joined.drivers import DRIVERS
+from consumer.processing.lending.drivers import DRIVERS
 from consumer.processing.outcomes import DEAD, PARKED, RETRY
 from outbox.transport.types import bytes_of
 from tests.consumer.processing.application import ASYNC_DRIVERS, SYNC_DRIVERS, Application, processor

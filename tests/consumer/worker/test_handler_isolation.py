@@ -13,7 +13,7 @@ import sqlalchemy
 from sqlalchemy import text
 
 from consumer import Envelope, Retry
-from consumer.processing.joined.adapters.sqlalchemy_engine import EngineDatabase
+from consumer.processing.lending.adapters.sqlalchemy_engine import EngineDatabase
 from consumer.processing.outcomes import Outcome
 from consumer.processing.processor import Processor
 from consumer.worker import Worker

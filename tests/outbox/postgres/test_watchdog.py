@@ -14,7 +14,7 @@ import psycopg
 import psycopg2
 import pytest
 
-from consumer.processing.joined.watches import Psycopg2Watch
+from consumer.processing.lending.watches import Psycopg2Watch
 from outbox.postgres import connections, watchdog
 from tests.support.proxy import Proxy, port_of, through
 from tests.support.relay_harness import RelayHarness

@@ -128,7 +128,7 @@ def test_model_detects_a_handler_that_really_commits(
     with_sandbox: Callable[[Machine], Machine], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     # The worker's startup check would detect the sabotage before the model does.
-    monkeypatch.setattr("consumer.processing.joined.join_check.JoinCheck.run", lambda _self: None)
+    monkeypatch.setattr("consumer.processing.lending.join_check.JoinCheck.run", lambda _self: None)
     with sabotage.patches:
         sabotage.apply("commits-for-real")
         state = with_sandbox(JoinedConsumerMachine)()

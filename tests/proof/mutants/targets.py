@@ -36,7 +36,7 @@ _SOURCES = {
     "consumer/processing/failures/{}.py": "policy",
     "consumer/processing/ordering/{}.py": "version_rules",
     "consumer/processing/sql/{}.py": "pipeline",
-    "consumer/processing/joined/{}.py": "transactions savepoints",
+    "consumer/processing/lending/{}.py": "transactions savepoints",
     "outbox/transport/queue/{}.lua": (
         "queue queue_publish queue_claim queue_settle queue_hold queue_group queue_inspect"
     ),

@@ -22,7 +22,7 @@ from sqlalchemy import text
 from sqlalchemy.orm import Session
 
 from consumer import Consumer, Envelope, Reject, Retry
-from consumer.processing.joined.drivers import Psycopg
+from consumer.processing.lending.drivers import Psycopg
 from consumer.processing.outcomes import Outcome
 from consumer.processing.processor import Processor
 from consumer.settings import ConsumerSettings
