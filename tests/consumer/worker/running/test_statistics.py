@@ -185,6 +185,6 @@ def test_only_the_ledgers_round_trip_separates_two_calls(run, metrics, monkeypat
             for pgconn in traced:
                 pgconn.untrace()
     assert _values(metrics, "seconds_count") == {"placed": 100}
-    # The statements are the setting of synchronous_commit, COMMIT, BEGIN and the ledger insert.
+    # The statements are RELEASE, the setting of synchronous_commit, COMMIT AND CHAIN, the ledger insert and SAVEPOINT.
     # The other intervals contain the end of a fetch, or a periodic task.
-    assert min((after - before for before, after in pairwise(samples)), key=Counter.total) == {"trips": 1, "sql": 4}
+    assert min((after - before for before, after in pairwise(samples)), key=Counter.total) == {"trips": 1, "sql": 5}
