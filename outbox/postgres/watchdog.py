@@ -169,15 +169,22 @@ def watch(connection: psycopg.Connection[Any], **options: Any) -> Watch:
     connection = unproxied(connection)
     attributes = vars(connection)
     if "outbox_watch" not in attributes:
-        weak, unwatched = weakref.proxy(connection), type(connection).wait  # a cycle would delay closing it
-        context = Watch(weak, **options)
+        attributes["outbox_watch"] = Watch(weakref.proxy(connection), **options)  # a cycle would delay closing it
+    context: Watch = attributes["outbox_watch"]
+    if "wait" not in attributes:
+        unwatched = type(connection).wait
 
         def wait(*arguments: Any, **keywords: Any) -> Any:
             with context:
-                return unwatched(weak, *arguments, **keywords)
+                return unwatched(context.connection, *arguments, **keywords)
 
-        attributes.update(outbox_watch=context, wait=wait)
-    return cast(Watch, attributes["outbox_watch"])
+        attributes.update(wait=wait)
+    return context
+
+
+def suspend(connection: psycopg.Connection[Any]) -> None:
+    """Undo `watch` until it is called again, for a caller that enters watches of its own."""
+    vars(unproxied(connection)).pop("wait", None)
 
 
 class _Silence:

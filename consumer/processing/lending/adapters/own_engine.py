@@ -14,6 +14,7 @@ from sqlalchemy.engine.base import OptionEngine
 from consumer.processing.gateway import PIPELINE
 from consumer.processing.lending.adapters.sqlalchemy_engine import EngineDatabase, borrower
 from consumer.processing.lending.drivers import Driver
+from outbox.postgres import watchdog
 
 
 class OwnDatabase(EngineDatabase):
@@ -27,6 +28,12 @@ class OwnDatabase(EngineDatabase):
     @property
     def lending_engine(self) -> Engine:
         return self._lending
+
+    def check_out(self) -> Driver:
+        driver = super().check_out()
+        if not self.is_async:
+            watchdog.suspend(driver.native)  # that watch has a deadline, which a handler's statements must not have
+        return driver
 
     def after_rollback(self, driver: Driver) -> None:
         pooled, _ = self._checked_out[driver]
