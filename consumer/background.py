@@ -17,7 +17,7 @@ from consumer.handlers import Consumer
 from consumer.operations.startup import examine_all, log_handlers
 from consumer.processing.aio.event_loop import HandlerLoop, running_handlers
 from consumer.processing.calls.wrapper import thread_context
-from consumer.processing.lending.adapters.sqlalchemy_engine import install_listeners
+from consumer.processing.lending.adapters.sqlalchemy_listeners import install_listeners
 from consumer.processing.lending.startup import default_settings
 from consumer.runtime.hosted import HostedWorker
 from consumer.runtime.monkey_patching import check_monkey_patching

@@ -29,7 +29,7 @@ from consumer.processing.failures.policy import ProcessDied, ProcessingLimits
 from consumer.processing.failures.reporting import Reporter
 from consumer.processing.failures.unreadable import find_readers
 from consumer.processing.gateway import Gateway
-from consumer.processing.lending.adapters.sqlalchemy_engine import install_listeners
+from consumer.processing.lending.adapters.sqlalchemy_listeners import install_listeners
 from consumer.processing.lending.database import Database
 from consumer.processing.lending.databases import Databases
 from consumer.processing.lending.join_check import JoinCheck

@@ -19,7 +19,7 @@ from consumer.processing.calls.wrapper import check_thread
 from consumer.processing.decoding import decode as decode_item
 from consumer.processing.durability import Durability
 from consumer.processing.failures.policy import ProcessingLimits
-from consumer.processing.lending.adapters.sqlalchemy_engine import install_listeners
+from consumer.processing.lending.adapters.sqlalchemy_listeners import install_listeners
 from consumer.processing.outcomes import Item, Outcome
 from consumer.processing.recovery import Recovery
 from consumer.processing.runner import Callbacks, Steps, UnitRunner

@@ -14,6 +14,7 @@ from consumer.processing.aio.event_loop import run_in_this_thread
 from consumer.processing.aio.tasks import OwningCall
 from consumer.processing.calls.wrapper import Contained
 from consumer.processing.failures.errors import brief
+from consumer.processing.lending.adapters.own_engine import SessionBind, with_checked_close
 from consumer.processing.lending.adapters.sqlalchemy_engine import EngineDatabase, session_class_of
 from consumer.processing.lending.invocation import HandlerInvocation
 from outbox.errors import SettingsError
@@ -30,8 +31,11 @@ class SessionDatabase(EngineDatabase):
             connection = session.connection()
         except sqlalchemy.exc.SQLAlchemyError as error:
             raise SettingsError(f"session: cannot begin a transaction: {brief(error)}") from error
+        # As in a worker, the application's other sessions do not join. SQLite has no second connection for them.
+        self.lends_to_engine = connection.dialect.name != "postgresql"
         super().__init__(connection.engine)
         self.test_connection = connection
+        self.session_bind = SessionBind(self.engine, {})
 
     def close(self) -> None:
         """Commit what the rehearsal has kept, with any work of the test that the Session had before."""
@@ -55,11 +59,11 @@ class SessionDatabase(EngineDatabase):
 
     def new_session(self, handler: Registered) -> Any:
         if not handler.asynchronous:
-            return super().new_session(handler)
+            return with_checked_close(super().new_session(handler))
         from sqlalchemy.ext.asyncio import AsyncSession  # requires greenlet, which is optional
 
         kind = _over_blocking_driver(session_class_of(handler, AsyncSession))
-        return kind(sync_session_class=lambda **_: kind.sync_session_class(self.engine))
+        return with_checked_close(kind(sync_session_class=lambda **_: kind.sync_session_class(self.session_bind)))
 
 
 class SessionInvocation(HandlerInvocation):

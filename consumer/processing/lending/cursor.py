@@ -18,6 +18,8 @@ from consumer.processing.sql.text import Effect, ParsedSql, parse, parse_call, t
 _CONTROL_TAGS = frozenset(
     {"BEGIN", "START TRANSACTION", "SAVEPOINT", "RELEASE", "ROLLBACK", "COMMIT", "PREPARE TRANSACTION"}
 )
+#: After these commands, psycopg drops every prepared statement of the connection.
+_DEALLOCATING_TAGS = ("DROP ", "ALTER ")
 #: Methods with which a named cursor continues its query on the server, where it may write or lock rows.
 _FETCHING_METHODS = ("fetchone", "fetchmany", "fetchall", "scroll")
 
@@ -169,6 +171,8 @@ class LentCursor(Proxy):
         for tag in loan.replies.tags(loan.driver, self._real, query):
             if tag in _CONTROL_TAGS:
                 raise loan.fail_unrecognized(statement.summary, str(tag))
+            if tag and tag.startswith(_DEALLOCATING_TAGS):
+                loan.driver.forget_prepared()
         return result
 
     def _run(self, statement: ParsedSql, method: Callable[..., Any], /, *arguments: Any, **options: Any) -> Any:

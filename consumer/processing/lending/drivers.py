@@ -126,6 +126,9 @@ class Driver:
             self.send(*closing)
         self.connection.commit()
 
+    def forget_prepared(self) -> None:
+        """Note that the driver may have dropped the statements that `send_with` has prepared."""
+
     def rollback(self) -> None:
         self.connection.rollback()
 
@@ -197,8 +200,11 @@ class _Psycopg3(Driver):
     def is_in_transaction(self) -> bool:
         return self.native.pgconn.transaction_status in _IN_TRANSACTION
 
-    def rollback(self) -> None:
+    def forget_prepared(self) -> None:
         self._pipeline.forget_prepared()
+
+    def rollback(self) -> None:
+        self.forget_prepared()
         super().rollback()
 
 

@@ -36,8 +36,8 @@ _ABORTED = "25P02"
 _CANNOT_RUN_IN_TRANSACTION = "25001"
 _COMMITS_BY_ITSELF = "2D000"
 _COMMITS = ("COMMIT", "END", "PREPARE TRANSACTION")
-#: Statements that may wait for a row lock, and that can always run in a transaction.
-_MAY_WAIT = ("select", "insert", "update", "delete", "merge", "with")
+#: Statements that may wait for a lock, and that can always run in a transaction.
+MAY_WAIT = ("select", "insert", "update", "delete", "merge", "with", "lock")
 _REFUSAL = (
     "the handler wrote to the event's database through another connection ({write}). The write was not committed, "
     "because a retry would repeat it. To make it part of the event's transaction, pass its engine, sessionmaker or "
@@ -94,7 +94,10 @@ class OtherConnection:
         if is_intended.get() or not self.is_in_transaction():
             return ""
         try:
-            if not (self.is_events_database() and self._values(HAS_TRANSACTION_ID) == [True]):
+            # A reader needs no identity, for which `_is_identity_of` might wait for a pooler's last connection.
+            if self._known_databases.get(self._address) is False or self._values(HAS_TRANSACTION_ID) != [True]:
+                return ""
+            if not self.is_events_database():
                 return ""
             tables = [name for name in self._values(WRITTEN_TABLES) if name not in self._exempt_tables]
         except Exception as error:
@@ -131,14 +134,14 @@ class OtherConnection:
     def _limit_lock_wait(self, text: str) -> AbstractContextManager[None] | None:
         """In `separate_transaction`, a wait for one of the event's locks would never end."""
         parsed = parse(text)
-        if parsed.ends_transaction or parsed.parts or not parsed.summary.startswith(_MAY_WAIT):
+        if parsed.ends_transaction or parsed.parts or not parsed.summary.startswith(MAY_WAIT):
             return None
         try:
             if not self.is_events_database():
                 return None
             if self._is_autocommit() and not self.is_in_transaction():
-                return self._own_transaction("", _lock_timeout())
-            self._values(_lock_timeout())
+                return self._own_transaction("", lock_timeout())
+            self._values(lock_timeout())
         except Exception as error:
             if errors.sqlstate(error) != _ABORTED:  # which the statement itself reports
                 raise
@@ -194,13 +197,21 @@ class OtherConnection:
 
     def is_events_database(self) -> bool:
         """Compare the servers' identities, since host names and poolers may differ."""
-        watch = self._loan.driver.watch
-        address = _address(watch)
-        known = _by_connection.setdefault(self.native, {})
+        address = self._address
+        known = self._known_databases
         if address not in known:
             identities = self._values(IDENTIFY_PRIMARY)
+            watch = self._loan.driver.watch
             known[address] = any(_is_identity_of(watch, address, identity) for identity in identities)
         return known[address]
+
+    @property
+    def _address(self) -> str:
+        return _address_of(self._loan.driver.watch)
+
+    @property
+    def _known_databases(self) -> dict[str, bool]:
+        return _by_connection.setdefault(self.native, {})
 
     def _values(self, text: str) -> list[Any]:
         """Execute a statement, and return its only column, whatever the connection's row factory."""
@@ -215,7 +226,7 @@ def needs_autocommit(error: Exception) -> bool:
     return errors.sqlstate(error) == _CANNOT_RUN_IN_TRANSACTION
 
 
-def _lock_timeout() -> str:
+def lock_timeout() -> str:
     return f"SET LOCAL lock_timeout = '{database.SEPARATE_LOCK_SECONDS}s'"
 
 
@@ -234,7 +245,7 @@ def _committed_write(text: str) -> str:
     return write
 
 
-def _address(watch: Watch) -> str:
+def _address_of(watch: Watch) -> str:
     """Return a key for the event's database. A `Rehearsal` has no URL."""
     if watch.url:
         return watch.url

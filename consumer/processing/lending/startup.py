@@ -53,10 +53,12 @@ def default_settings(consumers: Iterable[Consumer]) -> dict[str, Any]:
 
 def check_handlers(consumer: Consumer, database: Database) -> None:
     """Raise SettingsError unless the handlers can use the database."""
+    if isinstance(consumer.database, str):
+        _refuse_session_annotations(consumer)
     unfit = [each.function for each in consumer.application_functions if each.asynchronous != database.is_async]
     if not unfit or database.serves_async_handlers:
         return
-    names = ", ".join(getattr(function, "__qualname__", repr(function)) for function in unfit)
+    names = ", ".join(map(_name, unfit))
     if database.is_async:
         raise SettingsError(f"consumer {consumer.name}: its database is async, so {names} must be `async def`")
     # A statement that waits for another handler's lock would block the shared loop, and with it that handler.
@@ -66,6 +68,22 @@ def check_handlers(consumer: Consumer, database: Database) -> None:
     )
 
 
+def _name(function: object) -> str:
+    return getattr(function, "__qualname__", repr(function))
+
+
+def _refuse_session_annotations(consumer: Consumer) -> None:
+    """With an alias, a handler that expects a Session would fail at every event."""
+    for each in consumer.application_functions:
+        bases = each.session_class.__mro__ if each.session_class else ()
+        if any(base.__module__.startswith("sqlalchemy.") for base in bases):
+            raise SettingsError(
+                f"consumer {consumer.name}: its database is a Django alias, so {_name(each.function)} would "
+                "receive Django's connection instead of the annotated SQLAlchemy class. Use Django's ORM in it, or "
+                "pass a SQLAlchemy engine as database"
+            )
+
+
 def check_django(consumer: Consumer, ours: Connection) -> None:
     """Raise SettingsError if a consumer without ``database`` would leave Django's ORM out of its transactions."""
     if consumer.database is not None or not (consumer.application_functions and is_configured()):
@@ -73,8 +91,9 @@ def check_django(consumer: Consumer, ours: Connection) -> None:
     if alias := alias_of(describe(ours).identity):
         raise SettingsError(
             f"consumer {consumer.name}: Django's database {alias!r} is the consumer's, but its ORM would commit apart "
-            f'from the event. Write Consumer(…, database="{alias}"), or pass the SQLAlchemy engine that the handlers '
-            "use. That also gives tasks and schedules a transaction, unless they have transaction=False"
+            f'from the event. If the handlers use the ORM, write Consumer(…, database="{alias}"). If they use their '
+            "session or return an Execute, pass a SQLAlchemy engine as database instead. Either also gives "
+            "tasks and schedules a transaction, unless they have transaction=False"
         )
 
 

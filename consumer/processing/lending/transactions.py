@@ -30,7 +30,7 @@ from consumer.ledger.statements import PAYLOAD, ApplicationConnection, with_boun
 from consumer.processing.bookkeeping import LockWait
 from consumer.processing.failures import errors
 from consumer.processing.gateway import Gateway, in_autocommit
-from consumer.processing.lending.adapters.sqlalchemy_engine import guard_django
+from consumer.processing.lending.adapters.sqlalchemy_listeners import guard_django
 from consumer.processing.lending.database import Database
 from consumer.processing.lending.drivers import Driver, Psycopg
 from consumer.processing.lending.greenlets import outside_loop, repeat_on_loop

@@ -19,7 +19,7 @@ from consumer import Consumer, Envelope
 from consumer.ledger import Ledger
 from consumer.ledger.catalog import CatalogCache
 from consumer.processing.bookkeeping import LockWait
-from consumer.processing.lending.adapters.sqlalchemy_engine import install_listeners
+from consumer.processing.lending.adapters.sqlalchemy_listeners import install_listeners
 from consumer.processing.lending.databases import Databases
 from consumer.processing.lending.transactions import WorkerTransactions
 from outbox.envelope import uuid7

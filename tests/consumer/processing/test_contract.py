@@ -12,7 +12,7 @@ from consumer.processing.bookkeeping import LockWait
 from consumer.processing.decoding import decode
 from consumer.processing.failures.policy import ProcessingLimits
 from consumer.processing.gateway import Gateway
-from consumer.processing.lending.adapters.sqlalchemy_engine import install_listeners
+from consumer.processing.lending.adapters.sqlalchemy_listeners import install_listeners
 from consumer.processing.lending.databases import Databases
 from consumer.processing.lending.transactions import WorkerTransactions
 from consumer.processing.outcomes import Item

@@ -41,7 +41,7 @@ for _ in range(3):
     ("expression", "added"),
     [
         ("Worker(own, settings), Worker(shop, settings)", "6"),
-        ("Worker(own, settings)", "3"),
+        ("Worker(own, settings)", "6"),
         ("Rehearsal(shop)", "6"),
         ("BackgroundServices(jobs, shop)", "6"),
         ("Worker(jobs, settings), BackgroundServices(shop, enabled=False), BackgroundServices()", "0"),

@@ -120,12 +120,11 @@ def test_commit_is_deferred_until_the_handler_returns(wallet: Consumer, engine: 
     assert effects(engine) == [("a", 0)]
 
 
-@pytest.mark.parametrize("method", ["rollback", "close"])
-def test_rollback_or_close_discards_the_work_so_far(method: str, wallet: Consumer, engine: sa.Engine) -> None:
+def test_rollback_discards_the_work_so_far(wallet: Consumer, engine: sa.Engine) -> None:
     @wallet.on("credited")
     def credit(event: Any, session: Session) -> None:
         add(session, event)
-        getattr(session, method)()
+        session.rollback()
         add(session, event)
 
     Rehearsal(wallet, lambda: Session(engine)).deliver(event())

@@ -26,7 +26,7 @@ def main() -> int:
     )
     parser.add_argument("inputs", nargs="?", type=int, default=1_000_000)
     parser.add_argument("--seed", type=int, default=1, help="seed for the inputs")
-    parser.add_argument("--entries", type=int, default=2500, help="broken entries for a real consumer of each engine")
+    parser.add_argument("--entries", type=int, default=2500, help="broken entries for each real consumer")
     parser.add_argument("--record", action="store_true", help="save the results in evidence.json")
     args = parser.parse_args()
     started_at = time.monotonic()

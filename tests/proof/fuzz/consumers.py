@@ -1,4 +1,4 @@
-"""The consumers of the live stage, one for each engine. Importing this module requires DATABASE_URL."""
+"""The consumers of the live stage, with and without `database`. Importing this module requires DATABASE_URL."""
 
 from __future__ import annotations
 

@@ -1,7 +1,8 @@
 """The libraries behind ``Consumer(database=…)``. Their undocumented attributes have contract tests.
 
-* `sqlalchemy_engine`: engines and session factories. `sqlalchemy_pool` diverts their checkouts, and
-  `sqlalchemy_sessions` follows their Sessions.
+* `sqlalchemy_engine`: engines and session factories. `sqlalchemy_scope` is one handler call on them.
+  `sqlalchemy_pool` diverts its checkouts, and `sqlalchemy_sessions` follows its Sessions through
+  `sqlalchemy_listeners`. `sqlalchemy_text` compiles a returned statement.
 * `own_engine`, `async_engine`: the engines of a consumer that has no ``database``.
 * `async_drivers`: the driver's connection under an async engine.
 * `flask_extension`: Flask-SQLAlchemy's ``db``.

@@ -27,7 +27,6 @@ from consumer.processing.aio.event_loop import is_on_loop
 from consumer.processing.django_support.atomic import OuterBlocks, is_atomic_wrapped, replaced_attributes
 from consumer.processing.django_support.requests import RequestCycle, run_with_connections
 from consumer.processing.django_support.thread import serve_async_orm
-from consumer.processing.lending import database
 from consumer.processing.lending.adapters import django_locks
 from consumer.processing.lending.connection import LentConnection
 from consumer.processing.lending.cursor import LentCursor
@@ -35,6 +34,7 @@ from consumer.processing.lending.database import Database, Scope
 from consumer.processing.lending.drivers import DRIVERS, Driver, Sqlite
 from consumer.processing.lending.hook_state import AttributeHistory
 from consumer.processing.lending.loan import Hook, Loan
+from consumer.processing.lending.other_connections import MAY_WAIT, lock_timeout
 from consumer.processing.sql.text import parse
 from outbox.envelope import Envelope
 from outbox.errors import SettingsError
@@ -352,11 +352,11 @@ def _other_connection(alias: str, outer: OuterBlocks | None) -> Iterator[None]:
 
 def limit_lock_wait(execute: Callable[..., Any], sql: Any, params: Any, many: bool, context: dict[str, Any]) -> Any:
     wrapper = context["connection"]
-    if not parse(str(sql)).summary.startswith(("select", "insert", "update", "delete", "merge", "with", "lock")):
+    if not parse(str(sql)).summary.startswith(MAY_WAIT):
         return execute(sql, params, many, context)  # it may be unable to run in a transaction
     with transaction.atomic(wrapper.alias, savepoint=False):
         with wrapper.connection.cursor() as cursor:
-            cursor.execute(f"SET LOCAL lock_timeout = '{database.SEPARATE_LOCK_SECONDS}s'")
+            cursor.execute(lock_timeout())
         return execute(sql, params, many, context)
 
 

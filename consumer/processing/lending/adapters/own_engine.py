@@ -6,13 +6,18 @@ Only a handler's own session joins the event's transaction. Code that reaches th
 
 from __future__ import annotations
 
+from functools import cache
 from typing import Any
 
 from sqlalchemy import Connection, Engine
 from sqlalchemy.engine.base import OptionEngine
+from sqlalchemy.orm import Session
 
+from consumer.handlers import Registered
 from consumer.processing.gateway import PIPELINE
-from consumer.processing.lending.adapters.sqlalchemy_engine import EngineDatabase, borrower
+from consumer.processing.lending.adapters.sqlalchemy_engine import EngineDatabase
+from consumer.processing.lending.adapters.sqlalchemy_scope import borrower, scope_of
+from consumer.processing.lending.adapters.sqlalchemy_sessions import has_unflushed_work
 from consumer.processing.lending.drivers import Driver
 from outbox.postgres import watchdog
 
@@ -22,12 +27,15 @@ class OwnDatabase(EngineDatabase):
 
     def __init__(self, engine: Engine) -> None:
         super().__init__(engine)
-        self._lending = _SessionBind(engine, {})
+        self._lending = SessionBind(engine, {})
         self.session_bind: Any = self._lending
 
     @property
     def lending_engine(self) -> Engine:
         return self._lending
+
+    def new_session(self, handler: Registered) -> Any:
+        return with_checked_close(super().new_session(handler))
 
     def check_out(self) -> Driver:
         driver = super().check_out()
@@ -41,7 +49,7 @@ class OwnDatabase(EngineDatabase):
             pipeline.deallocate()
 
 
-class _SessionBind(OptionEngine):
+class SessionBind(OptionEngine):
     """Gives the running handler a view of its transaction, in a Connection whose ``engine`` gives none."""
 
     @property
@@ -64,3 +72,33 @@ class _SessionBind(OptionEngine):
     def _view(self) -> Any:
         scope = borrower(self.pool)
         return scope.checkouts.check_out() if scope else None
+
+
+def with_checked_close(session: Any) -> Any:
+    """Make ``close()`` fail the attempt if it discards writes, which the handler expects the worker to commit."""
+    synchronous = getattr(session, "sync_session", session)
+    synchronous.__class__ = _checking_close(synchronous.__class__)
+    return session
+
+
+@cache
+def _checking_close(base: Any) -> type:
+    def close(session: Session) -> None:
+        _fail_if_uncommitted(session)
+        base.close(session)
+
+    return type(base.__name__, (base,), {"close": close})
+
+
+def _fail_if_uncommitted(session: Session) -> None:
+    scope = scope_of(session)
+    if scope is None or scope.session is not session or not session.is_active:
+        return
+    loan = scope.loan
+    with loan.driver.lock:
+        has_written = any(map(loan.first_write, list(loan.unfinished.values())))
+    if has_written or has_unflushed_work(session):
+        loan.fail(
+            "the handler closed its session, as `with session:` does, which would discard its uncommitted writes: "
+            "leave the session open, or call commit() or rollback() first"
+        )

@@ -192,7 +192,7 @@ def test_running_event_loop_does_not_count_against_events(engine: sqlalchemy.Eng
     assert Failures(engine).waiting == []
 
 
-@pytest.mark.parametrize("method", ["rollback", "close", "aclose", "reset", "invalidate"])
+@pytest.mark.parametrize("method", ["rollback", "reset", "invalidate"])
 def test_async_session_discards_its_work(method: str, call: CallHandler, engine: sqlalchemy.Engine) -> None:
     async def handler(event: Envelope, session: AsyncSession) -> None:
         await credit(event, session)

@@ -10,12 +10,14 @@ import pytest
 from asgiref.sync import sync_to_async
 from django.apps import apps
 from django.db import IntegrityError, close_old_connections, connection, connections, transaction
+from sqlalchemy.orm import Session
 
 from consumer import Consumer, separate_transaction
 from consumer.processing.lending import database
 from consumer.processing.lending.adapters.django_alias import DjangoDatabase
 from consumer.testing import Rehearsal
 from outbox import Event, record
+from outbox.errors import SettingsError
 from tests.consumer.processing.application import error, run
 
 pytestmark = pytest.mark.usefixtures("django_database_url")
@@ -213,3 +215,11 @@ def test_callbacks_after_one_that_fails(bank, robust, expected):
 
     assert run(bank, new_consumer(), work) == ["applied"]
     assert called == expected
+
+
+def test_handler_that_expects_a_sqlalchemy_session_is_refused(bank):
+    def credit(event, session: Session):
+        pass
+
+    with pytest.raises(SettingsError, match="credit would receive Django's connection"):
+        run(bank, Consumer("bank", topics=["bank"], database="default"), credit)

@@ -1,12 +1,18 @@
 """Without `database`, only the handler's session joins the event's transaction, and not the engine behind it."""
 
+from concurrent.futures import ThreadPoolExecutor
+
 import pytest
+from sqlalchemy import text
 from sqlalchemy.ext.asyncio import AsyncEngine
 from sqlalchemy.orm import Session
 
-from consumer import Consumer, separate_transaction
-from tests.consumer.processing.application import error, processor, run
-from tests.support.bank import ADD_NOTE, delivery
+from consumer import Consumer, Execute, separate_transaction
+from consumer.testing import Rehearsal
+from outbox import Event
+from outbox.errors import HandlerMisuse
+from tests.consumer.processing.application import Application, error, processor, run
+from tests.support.bank import ADD_NOTE, Note, delivery
 
 ENGINES = {
     "connection": lambda session: session.connection().engine,
@@ -93,3 +99,75 @@ def test_barrier_keeps_the_connection_after_a_failed_attempt(bank):
     for payload in ("good", "bad", "good"):
         worker.process([delivery("note", payload), delivery("note", "good"), delivery("note", "good")])
     assert len(backends) == 1
+
+
+@pytest.mark.parametrize("has_database", [False, True])
+def test_session_joins_in_a_thread_that_lacks_the_handlers_context(bank, has_database):
+    def add(session, body):
+        session.execute(ADD_NOTE, {"body": body})
+        session.commit()
+
+    def add_in_thread(event, session):
+        with ThreadPoolExecutor(1) as pool:
+            pool.submit(add, session, event.payload).result()
+        if event.payload == 0:
+            raise LookupError
+
+    app = Application(bank, "psycopg").consumer() if has_database else consumer()
+    assert run(bank, app, add_in_thread, add_in_thread) == ["retry", "applied"]
+    assert bank.notes == ["1"]
+
+
+def test_closing_the_session_fails_the_attempt_only_if_it_would_lose_writes(bank):
+    def closing(*steps):
+        def handle(event, session):
+            with session:
+                for step in steps:
+                    step(session)
+
+        return handle
+
+    async def close_async(event, session):
+        async with session:
+            await session.execute(ADD_NOTE, {"body": "lost"})
+
+    def write(session):
+        session.execute(ADD_NOTE, {"body": "written"})
+
+    losing = [closing(write), closing(lambda session: session.add(Note(body="lost"))), close_async]
+    correct = [
+        closing(write, Session.commit),
+        closing(write, Session.rollback),
+        closing(lambda session: session.get(Note, 1)),
+    ]
+    assert run(bank, consumer(), *losing, *correct) == ["retry"] * 3 + ["applied"] * 3
+    assert (bank.notes, bank.failures) == (["written"], [("HandlerMisuse", 1)] * 3)
+
+
+def test_rehearsal_refuses_a_write_through_the_applications_sessionmaker(bank):
+    application = Application(bank, "psycopg")
+    app = consumer()
+    app.on("paid")(lambda event, session: application.add_note("separate"))
+    with pytest.raises(HandlerMisuse, match="another connection"):
+        Rehearsal(app, application.Session).deliver(Event(topic="bank", type="paid", payload=1))
+    assert bank.notes == []
+
+
+def test_another_handlers_ddl_does_not_repeat_a_returned_statement(bank):
+    app = consumer()
+    calls = []
+
+    @app.on("note")
+    def note(event, session):
+        calls.append(event.payload)
+        return Execute(ADD_NOTE, {"body": "x"})
+
+    @app.on("drop")
+    def drop(event, session):
+        for _ in range(7):  # psycopg deallocates only if it has prepared a statement itself
+            session.execute(text("SELECT 1"))
+        session.execute(text("DROP TABLE IF EXISTS absent"))
+
+    kinds = ["note", "note", "drop", "note", "note"]
+    processor(bank, app).process([delivery(kind, number) for number, kind in enumerate(kinds)])
+    assert calls == [0, 1, 3, 4]

@@ -63,7 +63,9 @@ def test_runs_once_for_every_reason_with_an_event(bank: Bank, caplog: pytest.Log
     @app.on_dead
     def mark_failed(event: Envelope, failure: FailureDetails, session: Any) -> None:
         seen[failure.reason] = event.payload, failure
-        own = session.scalar(text("SELECT reason FROM dead_letters WHERE event_id = :id"), {"id": event.id})
+        this_transaction = "xmin = pg_current_xact_id()::xid"
+        query = f"SELECT reason FROM dead_letters WHERE event_id = :id AND {this_transaction}"  # noqa: S608 - a constant
+        own = session.scalar(text(query), {"id": event.id})
         session.execute(ADD_NOTE, {"body": own})
 
     crashed = delivery("pay", {"amount": 1})
@@ -87,8 +89,6 @@ def test_runs_once_for_every_reason_with_an_event(bank: Bank, caplog: pytest.Log
     assert (payload, failure.error_class, failure.attempts) == ({"amount": 5}, "Reject", 1)
     assert "card declined" in failure.error
     assert actions(caplog).count("dead_letter") == 9
-    # One transaction wrote both rows.
-    assert len(bank.rows("SELECT FROM notes n JOIN dead_letters d ON d.xmin::text = n.xmin::text")) == 8
 
 
 def raises(session: Any) -> None:

@@ -1,0 +1,3 @@
+"""Names the replacement of ``init_app``."""
+
+raise ImportError("consumer.flask was removed: instead of init_app(consumer, app), write Consumer(…, database=db)")
