@@ -243,6 +243,7 @@ def django_database_url(database_url: str, monkeypatch: pytest.MonkeyPatch) -> I
         yield database_url
     finally:
         connection.close()
+        monkeypatch.undo()  # restoring a setting afterwards would load them again
         settings._wrapped = empty
 
 
