@@ -18,8 +18,13 @@ from consumer.processing.gateway import PIPELINE
 from consumer.processing.lending.adapters.sqlalchemy_engine import EngineDatabase
 from consumer.processing.lending.adapters.sqlalchemy_scope import borrower, scope_of
 from consumer.processing.lending.adapters.sqlalchemy_sessions import has_unflushed_work
+from consumer.processing.lending.database import Scope
 from consumer.processing.lending.drivers import Driver
+from consumer.processing.lending.loan import Loan
 from outbox.postgres import watchdog
+
+#: The key in a connection's ``info`` once a handler has used it.
+_LENT = "consumer.lent"
 
 
 class OwnDatabase(EngineDatabase):
@@ -39,14 +44,26 @@ class OwnDatabase(EngineDatabase):
 
     def check_out(self) -> Driver:
         driver = super().check_out()
-        if not self.is_async:
-            watchdog.suspend(driver.native)  # that watch has a deadline, which a handler's statements must not have
+        if self.is_async:  # it has a pool of its own
+            return driver
+        watchdog.suspend(driver.native)  # that watch has a deadline, which a handler's statements must not have
+        # The barrier opens the replacement of a discarded connection. If that counted as used, a lasting error would
+        # make the worker reconnect forever.
+        driver.is_reused = _LENT in self._info(driver)
         return driver
 
+    def lend(self, loan: Loan) -> Scope:
+        self._info(loan.driver)[_LENT] = True
+        return super().lend(loan)
+
     def after_rollback(self, driver: Driver) -> None:
-        pooled, _ = self._checked_out[driver]
-        if pipeline := pooled.info.get(PIPELINE):  # the barrier has used this connection
+        if pipeline := self._info(driver).get(PIPELINE):  # the barrier has used this connection
             pipeline.deallocate()
+
+    def _info(self, driver: Driver) -> Any:
+        """Return a dictionary that lasts as long as the driver's connection."""
+        pooled, _ = self._checked_out[driver]
+        return pooled.info
 
 
 class SessionBind(OptionEngine):
