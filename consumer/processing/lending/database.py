@@ -52,7 +52,7 @@ class Database(ABC):
         return nullcontext()
 
     def after_rollback(self, driver: Driver) -> None:  # noqa: B027 - optional
-        """Do what follows the rollback of an event's transaction."""
+        """Do what follows the driver's own rollback of an open transaction."""
 
     def end_fetch(self) -> None:  # noqa: B027 - optional
         """Do what follows a request, after a fetch."""

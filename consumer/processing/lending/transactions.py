@@ -377,8 +377,10 @@ class WorkerTransactions(Transactions):
         if was_open and self._driver:
             forget_prepared(self._driver.native)
             try:
+                is_in_transaction = self._driver.is_in_transaction  # a failed COMMIT has already ended it
                 self._call(self._driver.rollback)
-                self._database().after_rollback(self._driver)
+                if is_in_transaction:
+                    self._database().after_rollback(self._driver)
             except psycopg.Error:
                 self._release(discard=True)
 

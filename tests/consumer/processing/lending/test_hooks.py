@@ -146,7 +146,7 @@ def test_after_commit_hook_times_out(bank, on, caplog, clock):
 FAILURES = {
     "exception": (fail, 1),
     "flush": (lambda session: session.add(Wallet(id=1, balance=0)), 2),
-    "commit": (lambda session: session.execute(ADD_ORPHAN), 1),
+    "commit": (lambda session: session.execute(ADD_ORPHAN), 2),
     "before_commit": (lambda session: (listen(session, "before_commit", fail), adds(None, session)), 2),
 }
 

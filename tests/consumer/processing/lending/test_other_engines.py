@@ -8,6 +8,7 @@ from contextlib import suppress
 import pytest
 import sqlalchemy
 from sqlalchemy import NullPool, create_engine, text
+from sqlalchemy.exc import IllegalStateChangeError
 from sqlalchemy.orm import Session, scoped_session, sessionmaker
 
 from consumer import Consumer, separate_transaction
@@ -102,7 +103,9 @@ def test_procedure_that_commits_is_refused(app, bank):
 
 def test_two_phase_commit_is_refused(sync_app, bank):
     def handle(event):
-        with Session(second_engine(sync_app), twophase=True) as session, session.begin():
+        session = Session(second_engine(sync_app), twophase=True)
+        # SQLAlchemy 2.0.30 replaces any error of PREPARE TRANSACTION with this one.
+        with suppress(IllegalStateChangeError), session, session.begin():
             session.add(Note(body="other"))
 
     assert_refused(bank, sync_app.run(handle))

@@ -54,7 +54,7 @@ def test_annotation_chooses_the_session_class(bank, consumer):
 
     def handler(annotation, is_async):
         def handle(event, session):
-            seen.append(type(session))
+            seen.append(next(each for each in type(session).__mro__ if each in classes))
             note(event, session)
 
         async def handle_async(event, session):
