@@ -133,6 +133,7 @@ def test_tasks_started_by_an_async_handlers_hook_are_awaited(bank, on):
 
 
 @pytest.mark.usefixtures("late_statement_timeout")
+@pytest.mark.long
 def test_after_commit_hook_times_out(bank, on, caplog, clock):
     def hang(session):
         clock.start()
