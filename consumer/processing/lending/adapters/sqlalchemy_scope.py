@@ -18,9 +18,12 @@ from consumer.processing.lending.adapters.sqlalchemy_sessions import TrackedSess
 from consumer.processing.lending.adapters.sqlalchemy_text import driver_sql
 from consumer.processing.lending.database import Scope, current_scope
 from consumer.processing.lending.loan import Hook, Loan, is_separate
+from outbox.posix import register_at_fork
 
 #: The scope of each Session that a running handler has received. It may pass that to a thread without its context.
 _by_session: dict[Session, EngineScope] = {}
+# A child that a handler forks must not use its parent's connection.
+register_at_fork(after_in_child=_by_session.clear)
 
 
 class Owner(Protocol):

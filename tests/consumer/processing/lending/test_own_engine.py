@@ -1,5 +1,6 @@
 """Without `database`, only the handler's session joins the event's transaction, and not the engine behind it."""
 
+import os
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
@@ -8,6 +9,7 @@ from sqlalchemy.ext.asyncio import AsyncEngine
 from sqlalchemy.orm import Session
 
 from consumer import Consumer, Execute, separate_transaction
+from consumer.processing.lending.adapters.sqlalchemy_scope import scope_of
 from consumer.testing import Rehearsal
 from outbox import Event
 from outbox.errors import HandlerMisuse
@@ -171,3 +173,17 @@ def test_another_handlers_ddl_does_not_repeat_a_returned_statement(bank):
     kinds = ["note", "note", "drop", "note", "note"]
     processor(bank, app).process([delivery(kind, number) for number, kind in enumerate(kinds)])
     assert calls == [0, 1, 3, 4]
+
+
+def test_forked_child_is_not_lent_its_parents_connection(bank):
+    exit_codes = []
+
+    def fork(event, session):
+        child = os.fork()
+        if child == 0:
+            os._exit(int(scope_of(session) is not None))
+        _, status = os.waitpid(child, 0)
+        exit_codes.append(os.waitstatus_to_exitcode(status))
+
+    assert run(bank, consumer(), fork) == ["applied"]
+    assert exit_codes == [0]
