@@ -190,7 +190,7 @@ class WorkerTransactions(Transactions):
             try:
                 self._driver = database.check_out()
             except Exception as error:
-                raise DatabaseUnavailable(f"the application's database: {errors.brief(error)}") from error
+                raise DatabaseUnavailable(f"the handlers' database: {errors.brief(error)}") from error
             self._driver.watch.url = self._url
             self._driver.handler_watch.url = self._url
         driver = self._driver

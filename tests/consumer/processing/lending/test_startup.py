@@ -120,7 +120,7 @@ def test_another_database(app, bank, empty_database_url):
 
 def test_unreachable_database_is_an_outage(app, bank):
     url = sqlalchemy.make_url(bank.url).set(database="missing").render_as_string(False)
-    with pytest.raises(DatabaseUnavailable, match="application's database"):
+    with pytest.raises(DatabaseUnavailable, match="handlers' database"):
         start(bank, noting(Application(bank, app.driver, url)))
 
 
