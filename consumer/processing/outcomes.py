@@ -84,12 +84,10 @@ class JobResult:
     Attributes:
         json: A job's return value.
         note: The reason why that is not stored.
-        unrecorded: The type of an event or job that the handler returned instead of recording it.
     """
 
     json: bytes | None = field(default=None, repr=False)
     note: str | None = None
-    unrecorded: str | None = None
 
 
 NO_RESULT: Final = JobResult()

@@ -10,7 +10,7 @@ from consumer.handlers import Execute, Registered
 from consumer.processing.aio.event_loop import run_on_loop
 from consumer.processing.calls.without_transaction import call_without_transaction, call_without_transaction_async
 from consumer.processing.calls.wrapper import execute
-from consumer.processing.outcomes import JobResult
+from consumer.processing.outcomes import NO_RESULT, JobResult
 from outbox.envelope import Envelope
 
 
@@ -28,7 +28,7 @@ class DirectInvocation:
             result = run_on_loop(call_without_transaction_async(self.handler, argument, overdue))
         else:
             result = call_without_transaction(self.handler, argument, overdue)
-        return result if is_job else JobResult(unrecorded=result.unrecorded)
+        return result if is_job else NO_RESULT
 
     def close(self, *, committed: bool | None) -> list[Exception]:
         return []

@@ -81,9 +81,8 @@ class Rehearsal:
     ) -> Result:
         """Deliver events or jobs, and retry waiting events that can now run. Delayed jobs run immediately.
 
-        As in production, the consumer receives only those of its own topics or queues. A handler that returns an
-        event instead of recording it causes a `RuntimeWarning`. Within `outbox.context.bind`, the events carry its
-        values, as if they had been recorded there.
+        As in production, the consumer receives only those of its own topics or queues. Within
+        `outbox.context.bind`, the events carry its values, as if they had been recorded there.
 
         Args:
             times: Deliveries per event.
@@ -107,7 +106,6 @@ class Rehearsal:
             print(f"consumer.testing: delivery order uses seed={result.seed}")  # pytest shows it on failure
             left = self._shuffled(left, rng)
         self._reporter.result, self._transactions.committed_events = result, result.recorded
-        self._reporter.warnings = set()
         with LifespanUser(self._consumer):
             self._run_waiting(self._ledger.retries.wake_types(self._consumer), tried := Counter[int]())
             while left:
@@ -119,8 +117,6 @@ class Rehearsal:
             assert wait.event is not None
             is_postponed = wait.error_class == POSTPONED
             result.waiting.append(Unfinished(wait.event, "postponed" if is_postponed else wait.reason, wait.error))
-        for message in sorted(self._reporter.warnings):
-            warnings.warn(message, RuntimeWarning, stacklevel=2)
         if strict:
             raise_failures(result)
         return result

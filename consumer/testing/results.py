@@ -9,7 +9,6 @@ from contextlib import suppress
 from dataclasses import dataclass, field
 from typing import Any
 
-from consumer.processing.failures.advice import unrecorded_advice
 from consumer.processing.failures.reporting import Reporter
 from consumer.processing.outcomes import Item, Outcome
 from outbox.envelope import Envelope, Event, decode_json
@@ -82,14 +81,9 @@ class Result:
 
 
 class ResultReporter(Reporter):
-    """Adds outcomes and errors to the `Result`, besides logging them.
-
-    Attributes:
-        warnings: The distinct messages for `Rehearsal.deliver` to issue.
-    """
+    """Adds outcomes and errors to the `Result`, besides logging them."""
 
     result: Result
-    warnings: set[str]
 
     def hook_failed(self, item: Item, error: Exception) -> None:
         super().hook_failed(item, error)
@@ -107,8 +101,6 @@ class ResultReporter(Reporter):
                 self.result.failures.append(Failed(item.event, item.failure.error, tries + 1))
             if item.outcome is Outcome.APPLIED and item.result.json:
                 self.result.returned[item.event.id] = decode_json(item.result.json)
-            if item.result.unrecorded:
-                self.warnings.add(unrecorded_advice(item.event.type, item.result.unrecorded))
             if item.outcome is Outcome.DEAD and item.dead_letter:
                 self.result.dead.append(Unfinished(item.event, item.dead_letter.reason, item.dead_letter.error))
 

@@ -7,7 +7,7 @@ import inspect
 import os
 from collections.abc import Callable, Iterable
 from contextlib import AbstractContextManager, contextmanager
-from dataclasses import FrozenInstanceError, is_dataclass, replace
+from dataclasses import FrozenInstanceError, is_dataclass
 from typing import Any
 
 import sqlalchemy
@@ -99,19 +99,19 @@ def result_of(returned: object, *, is_job: bool) -> JobResult:
     """Convert a handler's return value. Only that of a job is stored."""
     if returned is None:
         return NO_RESULT
-    result = _encode_result(returned) if is_job else NO_RESULT
-    if event_type := unrecorded_type(returned):
-        return replace(result, unrecorded=event_type)
-    return result
+    refuse_unrecorded(returned)
+    return _encode_result(returned) if is_job else NO_RESULT
 
 
-def unrecorded_type(returned: object) -> str | None:
-    """Return the type of the first returned event that nothing has recorded. Service functions often do both."""
+def refuse_unrecorded(returned: object) -> None:
+    """Reject a returned event that nothing has recorded. Service functions often record an event and return it."""
     values: Iterable[Any] = returned if isinstance(returned, (list, tuple)) else [returned]
     for value in values:
         if issubclass(type(value), Event) and not is_recorded(value):  # `isinstance` would evaluate a lazy object
-            return str(value.type)
-    return None
+            raise HandlerMisuse(
+                f"the handler returned the event or job {value.type} without recording it, and a return value is not "
+                "published: call outbox.record(session, event) in the handler"
+            )
 
 
 def _encode_result(result: object) -> JobResult:

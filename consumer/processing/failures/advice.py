@@ -23,14 +23,6 @@ _BY_MESSAGE: Final = {
 }
 
 
-def unrecorded_advice(handled: str, returned: str) -> str:
-    """Return the warning for a handler that returned an event or job instead of recording it."""
-    return (
-        f"the handler of {handled} returned the event or job {returned}, which was discarded: a return value is not "
-        "published. Call outbox.record(session, event) in the handler"
-    )
-
-
 def advice_for(error: BaseException) -> str | None:
     """Return the fix for a handler's error or one of its causes, if it is known."""
     for link in chain(error):

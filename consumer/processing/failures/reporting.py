@@ -8,14 +8,14 @@ from collections.abc import Iterable, Mapping, Sequence
 from consumer.handlers import Consumer
 from consumer.ledger import DeadLetter, ScheduledRetry
 from consumer.ledger.versions import StoredVersion
-from consumer.processing.failures.advice import advice_for, unrecorded_advice
+from consumer.processing.failures.advice import advice_for
 from consumer.processing.failures.errors import brief, exceeded_transaction_limit
 from consumer.processing.failures.policy import CRASH_REASONS, ProcessingLimits
 from consumer.processing.outcomes import APPLIED, DEAD, DUPLICATE, PARKED, RETRY, STALE, Cause, Failure, Item, Outcome
 from outbox.envelope import Envelope
 from outbox.envelope.context import context_of
 from outbox.loggers import Logger
-from outbox.telemetry.repeats import SECONDS, RepeatKey, RepeatLimiter, Throttle
+from outbox.telemetry.repeats import RepeatKey, RepeatLimiter, Throttle
 from outbox.text.counts import format_count
 from outbox.text.exceptions import SafeError, trim_traceback
 
@@ -43,7 +43,6 @@ class Reporter:
         self._unreadable_log = Throttle(_REMINDER_SECONDS)
         self._advice_given: set[str] = set()
         self._locked_log = Throttle(_REMINDER_SECONDS)
-        self._unrecorded_log = Throttle(SECONDS)
 
     def committed(self, items: Iterable[Item]) -> None:
         """Log the outcomes of a unit. It is called only if `has_log_records`, which must cover each case here."""
@@ -68,8 +67,6 @@ class Reporter:
                 _log_event(logging.WARNING, "failure_superseded", text, item, item.failure.error)
             if item.failure:
                 self._advise(item.failure.error)
-            if item.result.unrecorded:
-                self._unrecorded(item, item.result.unrecorded)
 
     def summarize(self, immediately: bool = False) -> None:
         """Log the number of failures that were not logged individually."""
@@ -235,12 +232,6 @@ class Reporter:
                 extra={"action": "no_handler"},
             )  # fmt: skip
 
-    def _unrecorded(self, item: Item, returned: str) -> None:
-        assert item.event is not None
-        if self._unrecorded_log.allows(id(item.on_dead or item.handler)):
-            advice = unrecorded_advice(f"{item.event.type} {item.event.id}", returned)
-            _log.warning("%s", advice, extra={"action": "job_not_committed", "event_id": str(item.event.id)})
-
     def _unreadable(self, event_type: str, letter: DeadLetter) -> None:
         if self._unreadable_log.allows():
             _log.warning(
@@ -253,7 +244,7 @@ class Reporter:
 def has_log_records(outcomes: Mapping[Item, Outcome]) -> bool:
     """Whether `Reporter.committed` may log anything once these outcomes have committed."""
     for item, outcome in outcomes.items():
-        if item.failure or item.dead_letter or item.conflict or item.result.unrecorded:
+        if item.failure or item.dead_letter or item.conflict:
             return True
         if outcome is PARKED and item.handler is None:
             return True

@@ -1,4 +1,4 @@
-"""A handler that returns an event instead of recording it succeeds, with a warning."""
+"""A handler that returns an event instead of recording it fails its attempt."""
 
 import copy
 import dataclasses
@@ -6,24 +6,18 @@ import pickle
 from functools import partial
 
 import pytest
+import sqlalchemy as sa
 
 from consumer import Consumer, Reject
 from consumer.testing import Rehearsal, eager
 from outbox import Event, Job, jobs, record, record_async
+from outbox.errors import HandlerMisuse
 from outbox.transport import ListTransport
 from tests.consumer.processing.application import Application, processor, run
 from tests.support.bank import delivery
-from tests.support.restore import records
-
-pytestmark = pytest.mark.filterwarnings("error:the handler of:RuntimeWarning")
 
 follow_up = partial(Event, topic="wallets", type="points.reserved", payload={})
 follow_up_job = partial(Job, queue="mail", type="points.reserved", payload={})
-
-
-@pytest.fixture
-def warnings(caplog):
-    return lambda: [each.getMessage() for each in records(caplog, "job_not_committed")]
 
 
 @pytest.fixture(params=["own", "joined"])
@@ -54,49 +48,43 @@ async def records_and_returns_async(event, session):
 
 
 @pytest.mark.parametrize("source", ["topics", "queues"])
-def test_each_handler_warns_once(bank, database, warnings, source):
+def test_attempt_fails_and_is_rolled_back(bank, database, source):
     consumer = Consumer("bank", database=database, **{source: ["bank"]})
-    register = consumer.on if source == "topics" else consumer.job
-    register("first")(returns)
-    register("second")(records_one_of_two)
-    events = [delivery(kind) for kind in ("first", "second") * 2]
-    assert processor(bank, consumer).process(events) == ["applied"] * 4
-    first, second = warnings()
-    assert "first" in first
-    assert "second" in second
-    assert "points.reserved" in second
+    assert run(bank, consumer, returns, records_one_of_two) == ["retry"] * 2
+    assert bank.column("SELECT type FROM outbox") == []
 
 
-def test_other_return_values_are_quiet(bank, database, warnings):
+def test_other_return_values_are_accepted(bank, database):
+    def records_in_the_commit(event, session):
+        returned = follow_up()
+        session.connection()
+        sa.event.listen(session, "before_commit", lambda _: record(session, returned))
+        return returned
+
     consumer = Consumer("bank", topics=["bank"], database=database)
     handlers = records_and_returns, lambda event, session: event, lambda event, session: [1, "text"]
-    assert run(bank, consumer, *handlers) == ["applied"] * 3
-    assert warnings() == []
+    assert run(bank, consumer, records_in_the_commit, *handlers) == ["applied"] * 4
 
 
 @pytest.mark.parametrize("is_joined", [False, True])
-def test_async_handler_warns_unless_it_records(bank, warnings, is_joined):
+def test_async_handler_fails_unless_it_records(bank, is_joined):
     database = Application(bank, "asyncpg").database if is_joined else None
     consumer = Consumer("bank", topics=["bank"], database=database)
-    assert run(bank, consumer, records_and_returns_async, returns_async) == ["applied"] * 2
-    [warning] = warnings()
-    assert "type1" in warning
+    assert run(bank, consumer, records_and_returns_async, returns_async) == ["applied", "retry"]
 
 
-def test_batch_handler_warns(bank, database, warnings):
+def test_batch_handler_fails(bank, database):
     consumer = Consumer("bank", topics=["bank"], database=database)
     consumer.on_batch("paid")(lambda events, session: [follow_up() for _ in events])
-    assert processor(bank, consumer).process([delivery("paid"), delivery("paid")]) == ["applied"] * 2
-    assert len(warnings()) == 1
+    assert processor(bank, consumer).process([delivery("paid"), delivery("paid")]) == ["retry"] * 2
 
 
-def test_job_without_a_transaction_warns(bank, warnings):
+def test_job_without_a_transaction_fails(bank):
     async def handle_async(job):
         return follow_up_job()
 
     consumer = Consumer("bank", queues=["bank"])
-    assert run(bank, consumer, lambda job: follow_up_job(), handle_async) == ["applied"] * 2
-    assert len(warnings()) == 2
+    assert run(bank, consumer, lambda job: follow_up_job(), handle_async) == ["retry"] * 2
 
 
 def rehearse(handler, **options):
@@ -109,11 +97,9 @@ def rehearse(handler, **options):
 
 
 @pytest.mark.parametrize("handler", [returns, returns_async])
-def test_rehearsal_warns_at_its_caller(handler):
-    with pytest.warns(RuntimeWarning, match="points.reserved") as issued:
-        result = rehearse(handler)
-    assert result.outcomes == {"applied": 2}
-    assert [each.filename for each in issued] == [__file__]
+def test_rehearsal_raises(handler):
+    with pytest.raises(HandlerMisuse, match="points.reserved"):
+        rehearse(handler)
 
 
 def test_rehearsal_is_quiet_if_the_handler_records(bank):
@@ -132,22 +118,21 @@ def test_directly_enqueued_job_is_quiet(monkeypatch):
     assert rehearse(handle).outcomes == {"applied": 2}
 
 
-def test_dead_letter_callback_warns(warnings):
+def test_dead_letter_callback_fails():
     def reject(event, session):
         raise Reject("invalid")
 
-    with pytest.warns(RuntimeWarning, match="points.reserved"):
-        rehearse(reject, on_dead=lambda event, failure: follow_up(), strict=False)
-    assert len(warnings()) == 1
+    result = rehearse(reject, on_dead=lambda event, failure: follow_up(), strict=False)
+    assert HandlerMisuse in {type(failure.error) for failure in result.failures}
 
 
 @pytest.mark.parametrize("is_async", [False, True])
-def test_eager_task_warns(is_async):
+def test_eager_task_raises(is_async):
     async def function():
         return follow_up_job()
 
     task = Consumer("mail", queues=["mail"]).task(type="send")(function if is_async else lambda: follow_up_job())
-    with eager(), pytest.warns(RuntimeWarning, match="points.reserved"):
+    with eager(), pytest.raises(HandlerMisuse, match="points.reserved"):
         task.enqueue(None)
 
 
