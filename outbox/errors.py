@@ -61,9 +61,10 @@ class InvalidKey(_FieldError, ValueError):
 
 
 class NoTransaction(OutboxError):
-    """The connection is in autocommit mode, so the write would not be part of the business transaction.
+    """A write is not part of the business transaction: it is made in autocommit mode, or follows the last commit.
 
-    To do: begin a transaction and record the events in it.
+    To do: begin a transaction, and record the events before its commit. If ``close()`` raised this error, the events
+    that followed the last commit have been discarded, and the earlier commits stand.
     """
 
 

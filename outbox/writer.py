@@ -25,7 +25,7 @@ from outbox.inserts import DRIVERS, InsertRow, insert, insert_expression, insert
 from outbox.loggers import Logger
 from outbox.postgres import drivers
 from outbox.postgres.binding import async_binding_cursor, binding_cursor, next_cursor_binding
-from outbox.postgres.discarded import warn_if_discarded
+from outbox.postgres.discarded import guard_close
 from outbox.postgres.drivers import connection_of, interceptors
 from outbox.postgres.schema import MissingTablesTranslator
 from outbox.postgres.split_sessions import warn_if_split
@@ -83,18 +83,15 @@ class Writer:
         is_session = drivers.is_session(session)
         is_sqlalchemy = is_session or drivers.is_sqlalchemy_connection(session)
         owner = drivers.unscoped(session)
-        begins_transaction = is_sqlalchemy and not owner.in_transaction()
         connection = connection_of(session, "record", autocommit=self._accepts_autocommit)
         if not rows:
             return
         if is_session:
             drivers.flush(owner)
             warn_if_split(owner, connection, events[0].type)
-        if is_sqlalchemy and not begins_transaction:
-            warn_if_discarded(owner, connection, events[0].type, despite_other_writes=False)
         self._store(session, connection, events, rows)
-        if begins_transaction:  # a Connection's transaction exists only now
-            warn_if_discarded(owner, connection, events[0].type, despite_other_writes=True)
+        if is_sqlalchemy:
+            guard_close(session, connection, events[0].type)
 
     def _store(self, session: SyncCaller, connection: Any, events: tuple[Event, ...], rows: list[InsertRow]) -> None:
         intercepted = interceptors and _intercept(session, connection, events, rows)
@@ -192,6 +189,10 @@ class JobWriter(Writer):
         super().__init__(schema)
         self._also = also
         self._values = values
+
+    def check(self, job: Event) -> None:
+        """Raise what `record` would raise before it uses the database."""
+        self._rows((job,))
 
     def _insert(self, rows: list[InsertRow], driver: str) -> tuple[str, tuple[Any, ...]]:
         statement, parameters = super()._insert(rows, driver)

@@ -7,7 +7,7 @@
 * `table`: its handlers by event type.
 * `tasks`, `arguments`: functions registered with `Consumer.task`, and their arguments as payloads.
 * `tags`: the JSON form of arguments whose types plain JSON would lose.
-* `enqueueing`, `separate_commit`: the recording of their calls.
+* `enqueueing`, `held_calls`, `separate_commit`: the recording of their calls.
 * `options`: `Order`, `Retry` and `Execute`.
 * `retry_later`: `RetryLater`.
 * `dead_callback`: the `on_dead` callback and its argument.

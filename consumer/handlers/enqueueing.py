@@ -12,17 +12,19 @@ from datetime import datetime, timedelta
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
+from psycopg.pq import TransactionStatus
 from sqlalchemy import Connection
 from sqlalchemy.orm import Session, SessionTransactionOrigin, scoped_session
 from sqlalchemy.util import ThreadLocalRegistry
 
-from consumer.handlers import separate_commit
+from consumer.handlers import held_calls, separate_commit
 from consumer.ledger import admission
 from outbox.envelope import RUN_AT, Envelope, Job, rfc3339
 from outbox.envelope.validation import check_run_at, check_text, key_text
 from outbox.errors import InvalidEvent, SchemaError, SettingsError
 from outbox.postgres import drivers
-from outbox.postgres.discarded import warn_if_discarded
+from outbox.postgres.discarded import flask_in_request, has_unflushed_changes
+from outbox.postgres.sqlalchemy_endings import open_connections
 from outbox.settings import check_schema
 from outbox.settings.values import clean
 from outbox.writer import JobWriter
@@ -127,8 +129,8 @@ def scoped_of(database: object) -> scoped_session[Any] | None:
     return scoped if isinstance(scoped, scoped_session) else None
 
 
-def current_caller(database: Any, task: str) -> Any:
-    """Return the Django connection or the Session that a call of ``delay`` joins, or None if it commits at once.
+def _current_caller(database: Any, task: str) -> Any:
+    """Return the Django connection or the scoped session of a call of ``delay``.
 
     Raises:
         SynchronousOnlyOperation, SettingsError: The caller is a coroutine, whose transaction cannot be found.
@@ -147,7 +149,7 @@ def current_caller(database: Any, task: str) -> Any:
             f"task {task}: delay cannot find a coroutine's transaction, because the scoped session is per thread and "
             f"this thread has none. Pass the session, before its commit: {task}.enqueue(session, …)"
         )
-    return scoped() if _awaits_commit(scoped()) else None
+    return scoped
 
 
 def _is_in_handler(scoped: scoped_session[Any]) -> bool:
@@ -174,15 +176,55 @@ def running_loop() -> asyncio.AbstractEventLoop | None:
 def delay(database: Any, consumer: str, job: Job) -> None:
     """Record a call on the application's connection or Session or, if nothing would commit that, on a new Session."""
     write = partial(record, consumer=consumer, job=job, is_delay=True)
-    caller = current_caller(database, job.type)
-    if caller is None:
-        # Committing the application's Session would expire its objects, run its hooks, and end its cursors.
-        separate_commit.commit_separately(drivers.unscoped(scoped_of(database)), write)
+    place_call(database, job, write, lambda session: separate_commit.prepare(session, write))
+
+
+def place_call(
+    database: Any,
+    job: Job,
+    join: Callable[[Any], None],
+    prepare_alone: Callable[[Session], Callable[[], None]],
+) -> None:
+    """Decide with which transaction a call of ``delay`` commits.
+
+    Args:
+        join: Makes the call in the transaction of a Django connection or a session.
+        prepare_alone: Returns a function that commits the call apart from the given Session. Committing that Session
+            would expire its objects, run its hooks, and end its cursors.
+    """
+    caller = _current_caller(database, job.type)
+    if isinstance(database, str):
+        join(caller)
         return
-    write(caller)
-    if isinstance(caller, Session):
-        connection = drivers.connection_of(caller, "delay", autocommit=True)
-        warn_if_discarded(caller, connection, job.type, despite_other_writes=True)
+    session = caller()
+    if _awaits_commit(session):
+        held_calls.join_transaction(session)  # they are earlier
+        join(caller)
+    elif _may_write_in_request(session):
+        JobWriter("public").check(job)
+        held_calls.hold(session, join, prepare_alone(session))
+    else:
+        prepare_alone(session)()
+
+
+def _may_write_in_request(session: Session) -> bool:
+    """Return whether a request can still write with this Session. Elsewhere, no end is certain to release a call."""
+    if not flask_in_request() or running_job.get():
+        return False
+    transaction = session.get_transaction()
+    if transaction and not transaction.is_active:  # in an after_commit hook, or after a failed flush
+        return False
+    bind = drivers.session_bind(session, "delay")
+    if isinstance(bind, Connection) or separate_commit.is_lent(bind):  # a test's or a handler's transaction
+        return False
+    return not any(map(_has_failed, open_connections(session)))
+
+
+def _has_failed(connection: Connection) -> bool:
+    if connection.invalidated:
+        return True
+    info = getattr(connection.connection.driver_connection, "info", None)
+    return getattr(info, "transaction_status", None) == TransactionStatus.INERROR
 
 
 def _awaits_commit(session: Session) -> bool:
@@ -194,9 +236,9 @@ def _awaits_commit(session: Session) -> bool:
     transaction = session.get_transaction()
     if transaction is None or not transaction.is_active:  # in an after_commit hook, or after a failed flush
         return False
-    if transaction.origin is not SessionTransactionOrigin.AUTOBEGIN or session.new or session.deleted:
+    if transaction.origin is not SessionTransactionOrigin.AUTOBEGIN or session.in_nested_transaction():
         return True
-    if any(map(session.is_modified, session.dirty)):
+    if has_unflushed_changes(session):
         return True
     connection = drivers.connection_of(session, "delay", autocommit=True)
     if isinstance(drivers.session_bind(session, "delay"), Connection):  # a test's, which has earlier sessions' writes

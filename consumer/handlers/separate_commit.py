@@ -1,4 +1,4 @@
-"""Commit a call of ``delay`` at once, on another connection than its caller's.
+"""Commit a call of ``delay`` alone, on another connection than its caller's.
 
 The caller often holds a connection of the application's pool, so waiting for that pool could deadlock. A call uses the
 pool if it has a connection to give, and otherwise opens an extra connection and closes it afterwards.
@@ -12,6 +12,7 @@ import threading
 import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
+from functools import partial
 from typing import Any
 
 from sqlalchemy import Connection, Engine, NullPool, Pool, PoolProxiedConnection, QueuePool, exc
@@ -44,11 +45,16 @@ def is_lent(bind: Engine | Connection) -> bool:
     return any(lender(bind.engine.pool) for lender in lenders)
 
 
-def commit_separately(caller: Session, write: Callable[[Session], None]) -> None:
-    """Call `write`, which must be safe to repeat, in a new Session on the caller's database, and commit that."""
-    bind = drivers.session_bind(caller, "delay")
-    options = _schema_options(caller, bind)
+def prepare(caller: Session, write: Callable[[Session], None]) -> Callable[[], None]:
+    """Return a function that calls `write` in a new Session, and commits that. `write` must be safe to repeat.
 
+    The Session has the database and the schemas that the caller has now.
+    """
+    bind = drivers.session_bind(caller, "delay")
+    return partial(_commit_separately, bind, _schema_options(caller, bind), write)
+
+
+def _commit_separately(bind: Engine | Connection, options: dict[str, Any], write: Callable[[Session], None]) -> None:
     def commit(target: Engine | Connection) -> None:
         with Session(target) as session, session.begin():
             session.connection(execution_options=options)

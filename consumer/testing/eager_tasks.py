@@ -20,16 +20,15 @@ from sqlalchemy.util import await_only
 
 from consumer.handlers import enqueueing, tasks
 from consumer.handlers.enqueueing import running_loop
-from consumer.processing.calls.wrapper import unrecorded_type
+from consumer.processing.calls.wrapper import refuse_unrecorded
 from consumer.processing.django_support import requests as django_requests
-from consumer.processing.failures.advice import unrecorded_advice
 from consumer.testing.driver_calls import DriverCalls
 from consumer.testing.events import envelope
 from outbox.envelope import Event, Job
 from outbox.envelope.context import RestoredContext, with_context
 from outbox.errors import NoTransaction
 from outbox.postgres import drivers
-from outbox.postgres.discarded import log_discarded
+from outbox.postgres.discarded import guard_close
 from outbox.testing.capturing import Capture
 from outbox.writer import JobWriter
 
@@ -60,8 +59,11 @@ class _EagerMode:
         self.commits = _Commits(cleanup)
 
     def delay(self, task: tasks.Task[..., Any], job: Job, database: object) -> None:
-        has_no_django = isinstance(database, str) and not django_requests.is_configured()
-        self.enqueue(task, job, database, None if has_no_django else enqueueing.current_caller(database, task.type))
+        if isinstance(database, str) and not django_requests.is_configured():
+            self.enqueue(task, job, database, None)
+        else:
+            enqueue = partial(self.enqueue, task, job, database)
+            enqueueing.place_call(database, job, enqueue, lambda _: partial(enqueue, None))
 
     def enqueue(self, task: tasks.Task[..., Any], job: Job, database: object, session: Any) -> None:
         job = with_context(job)  # the commit may follow the end of the block that bound it
@@ -93,9 +95,6 @@ class _CheckingWriter(JobWriter):
         super().__init__("public")
         self._commits = commits
         self._call = call
-
-    def check(self, job: Job) -> None:
-        self._rows((job,))
 
     def _store(self, session: Any, connection: Any, events: tuple[Event, ...], rows: list[tuple[Any, ...]]) -> None:
         if not (drivers.is_postgresql(connection) or drivers.is_sqlite(connection)):
@@ -131,8 +130,6 @@ class _Commits:
         cleanup.callback(self._stop_following)
         #: By the Session, SQLAlchemy Connection or Django connection that ends their transaction.
         self._calls: dict[object, list[tuple[Event, Callable[[], None]]]] = {}
-        #: The calls in each Session's transaction, except for those that the application has rolled back.
-        self._awaiting_commit: dict[Session, list[Event]] = {}
         self.driver_calls = DriverCalls()
         if "django.db" in sys.modules:
             self._follow_atomic_blocks()
@@ -147,15 +144,18 @@ class _Commits:
             self._listen(connection, "commit", self._connection_commits)
         else:
             self._listen(owner, "after_transaction_end", self._session_ended)
-            self._listen(owner, "after_rollback", self._session_rolled_back)
-            self._awaiting_commit.setdefault(owner, []).append(job)
             if owner.bind is connection:  # the Session's commit counts, and so does that of the outer transaction
                 owner = connection
                 self._listen(connection, "commit", self._connection_commits)
         self._calls.setdefault(owner, []).append((job, call))
+        if isinstance(connection, Connection):
+            guard_close(session, connection, job.type, partial(self._is_open, job))
         if hasattr(session, "in_atomic_block"):
             session.on_commit(partial(self._run, owner))
             self._run(owner)  # a TestCase's transaction does not count
+
+    def _is_open(self, job: Event) -> bool:
+        return any(each is job for each in self._capture.events("open"))
 
     def _run(self, owner: object) -> None:
         """Make the owner's committed calls in order, even if one of them raises."""
@@ -177,20 +177,9 @@ class _Commits:
             self._following.callback(event.remove, target, name, listener)
 
     def _session_ended(self, session: Session, transaction: SessionTransaction) -> None:
-        if transaction.parent is not None:
-            return
-        jobs = self._awaiting_commit.pop(session, [])
-        rolled_back = {id(job) for job in self._capture.events("rolled back")}
-        if discarded := [job for job in jobs if id(job) in rolled_back]:
-            log_discarded(discarded[0].type)
-        self._run(session)
-        self._run(session.bind)
-
-    def _session_rolled_back(self, session: Session) -> None:
-        """SQLAlchemy reports a rollback of the transaction or of a savepoint, but not one that is part of a close."""
-        jobs = self._awaiting_commit.get(session, [])
-        still_open = {id(job) for job in self._capture.events("open")}
-        jobs[:] = [job for job in jobs if id(job) in still_open]
+        if transaction.parent is None:
+            self._run(session)
+            self._run(session.bind)
 
     def _connection_commits(self, connection: Connection) -> None:
         if self._calls[connection]:
@@ -214,7 +203,7 @@ def _call(task: tasks.Task[..., Any], job: Job, database: object) -> None:
     if not inspect.iscoroutinefunction(task.handler):
         with RestoredContext(job.headers), _own_session(database):
             returned = task.handler(task.arguments.typed(envelope(job)))
-        _warn_if_unrecorded(job, returned)
+        refuse_unrecorded(returned)
     elif running_loop():  # the caller blocks its own loop
         with ThreadPoolExecutor(1) as thread:
             thread.submit(copy_context().run, _call, task, job, database).result()
@@ -227,14 +216,9 @@ async def _call_async(task: tasks.Task[..., Any], job: Job, database: object) ->
     if inspect.iscoroutinefunction(task.handler):
         with RestoredContext(job.headers):
             returned = await task.handler(task.arguments.typed(envelope(job)))
-        _warn_if_unrecorded(job, returned)
+        refuse_unrecorded(returned)
     else:  # as in a worker, no event loop runs in its thread
         await asyncio.to_thread(_call, task, job, database)
-
-
-def _warn_if_unrecorded(job: Job, returned: object) -> None:
-    if event_type := unrecorded_type(returned):
-        warnings.warn(unrecorded_advice(job.type, event_type), RuntimeWarning, stacklevel=1)
 
 
 @contextmanager

@@ -5,7 +5,8 @@
 - `isolation`: The isolation level of the library's own statements.
 - `poolers`: Detection of connection poolers.
 - `drivers`: Access to the caller's transaction.
-- `discarded`: The warning about events that a closed Session or Connection discards.
+- `discarded`: The error for events that follow the last commit of a Session or Connection.
+- `sqlalchemy_endings`: The commits and closes that SQLAlchemy does not report.
 - `split_sessions`: The warning about an event in another database than its Session's writes.
 - `schema`: The migration runner and revision checks.
 - `schema_files`: The tables of the schema files, as SQLAlchemy metadata.

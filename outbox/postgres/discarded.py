@@ -1,34 +1,35 @@
-"""Warn when closing a SQLAlchemy Session or Connection discards events that nobody decided to discard.
+"""Raise when closing a SQLAlchemy Session or Connection discards events that were recorded after its last commit.
 
-The usual cause is a call after the commit, which begins a transaction that is never committed. SQLAlchemy has no event
-before ``close()``, so that method of the one object is wrapped. Only a close that discards events asks the server.
-In a handler, the server's locks are those of the whole event, so the handler's view of the connection decides instead.
+A close is also how applications abandon a transaction. It is therefore refused only if the object has committed before,
+events are the only writes of its open transaction, and the caller is not failing already. Only such a close asks the
+server. In a handler, the server's locks are those of the whole event, so the handler's view of the connection decides.
 """
 
 from __future__ import annotations
 
+import sys
 import weakref
+from collections.abc import Callable
 from contextlib import suppress
-from functools import partial
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 from outbox.errors import NoTransaction
-from outbox.loggers import Logger
-from outbox.postgres.drivers import refuse_autocommit
+from outbox.postgres import drivers
+from outbox.postgres import sqlalchemy_endings as endings
 
 if TYPE_CHECKING:
     import psycopg
+    from flask import Response
     from sqlalchemy import Connection, RootTransaction
     from sqlalchemy.orm import Session
 
-_log = Logger("outbox.writer")
-
-#: Whether the transaction has written to our tables, and whether only to those. Both are NULL without a write.
+_FIRST_ERROR_STATUS = 400
+#: Whether the transaction has written to our tables, and whether to others. A row lock or a sequence does not count.
 _WRITES = """
-    SELECT bool_or(is_ours), bool_and(is_ours)
+    SELECT bool_or(is_ours), bool_or(NOT is_ours)
     FROM pg_catalog.pg_locks JOIN pg_catalog.pg_class ON oid = relation,
         LATERAL (SELECT starts_with(relname, 'outbox') OR relname = 'consumer_unique_calls' AS is_ours) AS named
-    WHERE pid = pg_backend_pid() AND mode = 'RowExclusiveLock' AND relkind IN ('r', 'p')
+    WHERE pid = pg_backend_pid() AND mode = 'RowExclusiveLock' AND relkind IN ('r', 'p', 'f')
 """
 #: Assigns an ID to the transaction, as a write would.
 TRANSACTION_ID = "SELECT pg_current_xact_id()::text"
@@ -40,76 +41,110 @@ def transaction_status(connection: psycopg.Connection[Any], transaction_id: str)
     return str(status)
 
 
-def warn_if_discarded(
-    owner: Session | Connection, connection: Connection, type: str, *, despite_other_writes: bool
-) -> None:
-    """Note an event in the transaction of `connection`.
+class Writes(NamedTuple):
+    """What an open transaction has written."""
+
+    events: bool
+    others: bool
+
+
+def writes_of(connection: Connection) -> Writes:
+    """Ask the database. Raises the driver's error if the transaction has failed."""
+    if not drivers.is_postgresql(connection):
+        return Writes(events=False, others=drivers.has_written(connection))
+    if view_writes := getattr(connection.connection, "writes", None):  # a handler's view
+        return Writes(*view_writes())
+    events, others = connection.exec_driver_sql(_WRITES).one()
+    return Writes(bool(events), bool(others))
+
+
+def has_unflushed_changes(session: Session) -> bool:
+    return bool(session.new or session.deleted or any(map(session.is_modified, session.dirty)))
+
+
+def flask_in_request() -> Any:
+    """Return the module ``flask`` if it is handling a request in this context, or else None."""
+    flask = sys.modules.get("flask")
+    return flask if flask and flask.has_request_context() else None
+
+
+def guard_close(caller: Any, connection: Connection, type: str, is_simulated: Callable[[], bool] | None = None) -> None:
+    """Note that events have been inserted in the transaction of `connection`.
 
     Args:
-        owner: The object that the application closes: the connection itself, or its Session.
-        despite_other_writes: Otherwise, a transaction that has other writes counts as abandoned on purpose.
+        caller: What the application closes: the connection itself, its Session, or the scoped session of that.
+        is_simulated: For an event that a test has not inserted, returns whether it would be part of the transaction.
     """
-    close = vars(owner).setdefault("close", _Close(owner))
-    if not isinstance(close, _Close):  # other code has wrapped it
+    owner = drivers.unscoped(caller)
+    if not endings.has_committed(owner):
         return
     transaction = connection.get_transaction()
     if transaction is None:  # a listener of its beginning is the caller, or a test has intercepted the event
         return
-    if note_event := getattr(connection.connection, "note_event", None):  # a handler's view
-        note_event(despite_other_writes=despite_other_writes)
-    if despite_other_writes or close.transaction() is not transaction:
-        close.transaction = weakref.ref(transaction)
-        close.type = type
-        close.despite_other_writes = despite_other_writes
+    if not is_simulated and (note_event := getattr(connection.connection, "note_event", None)):  # a handler's view
+        note_event()
+    steps = endings.before_close(owner)
+    guard = steps.get(__name__)
+    if not isinstance(guard, _Guard) or guard.transaction() is not transaction:
+        guard = steps[__name__] = _Guard(transaction, type)
+    if owner is not caller:
+        guard.scoped = caller
+    if is_simulated:
+        guard.simulated.append(is_simulated)
 
 
-def log_discarded(type: str) -> None:
-    _log.warning(
-        "the event or job %s was discarded, because its Session or Connection was closed without a commit; "
-        "enqueue or record it before the commit",
-        type,
-        extra={"action": "job_not_committed"},
-    )
-
-
-class _Close:
-    """Replaces ``close()``. Its references are weak, because a cycle would keep a connection out of the pool.
+class _Guard:
+    """Checks the close that ends one transaction with events.
 
     Attributes:
-        transaction: The last one with events.
+        transaction: A weak reference, because a cycle would keep a connection out of the pool.
+        scoped: The scoped session through which the events were recorded, if any.
+        simulated: See ``is_simulated`` of `guard_close`.
     """
 
-    transaction: Any = staticmethod(lambda: None)
-    type = ""
-    despite_other_writes = False
+    def __init__(self, transaction: RootTransaction, type: str) -> None:
+        self.transaction = weakref.ref(transaction)
+        self.scoped: Any = None
+        self.simulated: list[Callable[[], bool]] = []
+        self._type = type
+        self._has_request_failed = False
+        if flask := flask_in_request():  # by its teardown, Flask has turned the request's exception into a response
+            flask.after_this_request(self._note_response)
 
-    def __init__(self, owner: Session | Connection) -> None:
-        self._owner = weakref.ref(owner)
+    def _note_response(self, response: Response) -> Response:
+        self._has_request_failed = response.status_code >= _FIRST_ERROR_STATUS
+        return response
 
-    def __call__(self) -> None:
-        owner: Any = self._owner()
-        try:
-            with suppress(Exception):  # the transaction has failed, in any driver
-                self._check(owner, self.transaction())
-        finally:
-            if owner is not None:
-                type(owner).close(owner)
-
-    def _check(self, owner: Session | Connection, transaction: RootTransaction | None) -> None:
+    def __call__(self, owner: Session | Connection) -> None:
+        transaction = self.transaction()
         if transaction is None or not transaction.is_active:
             return
-        connection = transaction.connection
-        if connection.invalidated or connection.dialect.name != "postgresql":
+        if self._has_request_failed or endings.is_caller_failing():
             return
-        if connection is getattr(owner, "bind", None):  # its transaction outlives the Session
+        if not self._discards_only_events(owner, transaction.connection):
             return
-        if report_events := getattr(connection.connection, "report_events", None):  # a handler's view
-            report_events(partial(log_discarded, self.type))
-            return
-        try:
-            refuse_autocommit(connection.connection.dbapi_connection)
-        except NoTransaction:  # a task's call has committed by itself
-            return
-        has_events, has_only_events = connection.exec_driver_sql(_WRITES).one()
-        if has_events and (has_only_events or self.despite_other_writes):
-            log_discarded(self.type)
+        message = (
+            f"the event or job {self._type} was recorded after the last commit of its Session or Connection, so "
+            "closing that has discarded it: record it before the commit, or commit again. To discard it on purpose, "
+            "call rollback()"
+        )
+        if fail_attempt := getattr(transaction.connection.connection, "fail_attempt", None):  # a handler's view
+            fail_attempt(message)
+        if self.scoped is not None:  # the error ends ``remove()``, which would leave this Session to the next request
+            self.scoped.registry.clear()
+        raise NoTransaction(message)
+
+    def _discards_only_events(self, owner: Session | Connection, connection: Connection) -> bool:
+        others = set()
+        if not drivers.is_sqlalchemy_connection(owner):
+            session: Any = owner
+            if has_unflushed_changes(session) or not endings.ends_transaction(session, connection):
+                return False
+            others = endings.open_connections(session) - {connection}
+        with suppress(Exception):  # the transaction has failed, in any driver, or a task's call has committed by itself
+            drivers.connection_of(connection, "record")
+            writes = writes_of(connection)
+            if writes.others or any(writes_of(other).others for other in others):
+                return False
+            return writes.events or any(is_open() for is_open in self.simulated)
+        return False

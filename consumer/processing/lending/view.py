@@ -37,6 +37,7 @@ class _TransactionState:
     is_read_only: bool = False  # its BEGIN or SET TRANSACTION said so
     is_aborted: bool = False
     lost_write: str = ""  # a write that it had completed before it was aborted
+    write_count: int = 0  # the completed statements that are known to write
 
 
 class View(Proxy):
@@ -59,6 +60,10 @@ class View(Proxy):
     @property
     def work(self) -> Work | None:
         return self.loan.unfinished.get(self)
+
+    @property
+    def write_count(self) -> int:
+        return self._state.write_count
 
     def has_written(self) -> bool:
         """Whether the open transaction has written or locked rows."""
@@ -214,6 +219,7 @@ class View(Proxy):
                 self._note_error(work, effect, statement, error)
                 raise
             loan.record(work, effect, statement.summary)
+            self._state.write_count += effect is Effect.WRITE
             if self.autocommit and self._commits_each_statement:
                 self._commit()
             return result
@@ -268,6 +274,7 @@ class View(Proxy):
             if is_contested and loan.savepoints.undo_if_written():
                 raise NeedsTurn
             loan.savepoints.record(work, effect, statement.summary)
+            self._state.write_count += effect is Effect.WRITE
             if self._commits_each_statement:
                 self._commit()
 

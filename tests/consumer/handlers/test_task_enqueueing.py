@@ -165,23 +165,6 @@ def test_delay_joins_a_transaction_that_awaits_a_commit(site, db, change):
         assert count(db) == jobs
 
 
-@pytest.mark.parametrize(("end", "warnings"), [("commit", 0), ("rollback", 0), ("close", 1), ("failed commit", 0)])
-def test_delay_warns_if_its_session_is_closed_without_a_decision(site, caplog, end, warnings):
-    app, extension, User = site
-    with app.app_context():
-        session = extension.session
-        session.add(User(id=1))
-        mail_task(extension).delay(1)
-        session.begin_nested().commit()
-        if end == "failed commit":
-            session.add(User(id=2**40))
-            with pytest.raises(sa.exc.DataError):
-                session.commit()
-        else:
-            getattr(session, end)()
-    assert [getattr(record, "action", "") for record in caplog.records].count("job_not_committed") == warnings
-
-
 @pytest.mark.long
 def test_async_task_without_a_transaction_may_call_delay(database_url, outbox_run):
     engine = sa.create_engine(dialect(database_url), pool_size=1, max_overflow=0, pool_timeout=0)

@@ -2,7 +2,7 @@
 
 import asyncio
 import warnings
-from contextlib import ExitStack
+from contextlib import ExitStack, nullcontext
 
 import psycopg
 import pytest
@@ -15,10 +15,9 @@ from sqlalchemy.orm import Session, scoped_session, sessionmaker
 from consumer import Consumer
 from consumer.jobs import cancel_job
 from consumer.testing import eager
-from outbox import InvalidEvent, SettingsError
+from outbox import InvalidEvent, NoTransaction, SettingsError
 from outbox.envelope import decode_json
 from tests.support.drivers import dialect, opened, run_on
-from tests.support.restore import records
 
 #: The kinds of connection that report their commits.
 KINDS = [
@@ -83,6 +82,7 @@ def test_call_follows_its_transaction(shop, kind):
         await doing.commit()
         assert shop.calls() == ["committed"]
         assert set(shop.orders_seen) <= {1}
+        await doing.execute("INSERT INTO orders VALUES (2)")
         await enqueue(task, doing, "abandoned")
 
     run_on(kind, shop.url, scenario)
@@ -111,9 +111,9 @@ def test_savepoint_discards_its_call(shop, kind):
     assert shop.calls() == ["kept"]
 
 
-@pytest.mark.parametrize("kind", ["session", "scoped_session", "async_session"])
-@pytest.mark.parametrize(("end", "count"), [("close", 1), ("commit", 0), ("rollback", 0)])
-def test_session_warns_of_a_missing_commit(shop, caplog, kind, end, count):
+@pytest.mark.parametrize("kind", ["session", "scoped_session", "async_session", "connection"])
+@pytest.mark.parametrize("end", ["close", "commit", "rollback"])
+def test_call_after_the_last_commit_is_refused(shop, kind, end):
     async def scenario(doing):
         await doing.execute("INSERT INTO orders VALUES (1)")
         await doing.commit()
@@ -121,32 +121,22 @@ def test_session_warns_of_a_missing_commit(shop, caplog, kind, end, count):
         if end != "close":
             await getattr(doing, end)()
 
-    run_on(kind, shop.url, scenario)
-    assert len(records(caplog, "job_not_committed")) == count
+    with pytest.raises(NoTransaction) if end == "close" else nullcontext():
+        run_on(kind, shop.url, scenario)
+    assert shop.calls() == (["late"] if end == "commit" else [])
 
 
-@pytest.mark.parametrize(("is_kept", "count"), [(True, 1), (False, 0)])
-def test_only_a_kept_savepoint_misses_the_commit(shop, caplog, is_kept, count):
-    with opened("session", shop.url) as session:
+@pytest.mark.parametrize("is_kept", [True, False])
+def test_only_a_kept_savepoint_misses_the_commit(shop, is_kept):
+    with pytest.raises(NoTransaction) if is_kept else nullcontext(), opened("session", shop.url) as session:
+        session.commit()
         savepoint = session.begin_nested()
         shop.task().enqueue(session, "nested")
         if is_kept:
             savepoint.commit()
         else:
             savepoint.rollback()
-    assert len(records(caplog, "job_not_committed")) == count
-
-
-@pytest.mark.parametrize(("mode", "count"), [("create_savepoint", 1), ("rollback_only", 0)])
-@pytest.mark.parametrize("is_sqlite", [False, True])
-def test_missing_commit_in_a_tests_transaction(database_url, caplog, is_sqlite, mode, count):
-    task = Consumer("shop", queues=["shop"]).task(type="note")(lambda: None)
-    url = "sqlite://" if is_sqlite else database_url
-    with eager(), opened("connection", url) as connection:
-        connection.begin()
-        with Session(connection, join_transaction_mode=mode) as session:
-            task.enqueue(session)
-    assert len(records(caplog, "job_not_committed")) == count
+    assert shop.calls() == []
 
 
 @pytest.mark.parametrize("kind", ["psycopg", "psycopg2", "async_psycopg"])

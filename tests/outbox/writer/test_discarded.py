@@ -1,17 +1,45 @@
-"""Closing a Session or a Connection warns if that discards a call which was probably meant to be committed."""
+"""Closing a Session or a Connection raises if that discards only events which followed its last commit."""
 
+import asyncio
 import gc
+import subprocess
+import sys
 import weakref
-from contextlib import suppress
+from typing import Annotated
+from unittest.mock import AsyncMock
 
+import fastapi
+import flask
+import flask_sqlalchemy
 import pytest
 import sqlalchemy as sa
-from sqlalchemy.orm import Session
+from fastapi.testclient import TestClient
+from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
+from sqlalchemy.orm import Session, registry, scoped_session, sessionmaker
 
-from outbox import Event, Job, record
+from outbox import Event, Job, NoTransaction, record, record_async
 from outbox.writer import JobWriter
 from tests.support.drivers import dialect, run_on
-from tests.support.restore import records
+from tests.support.paths import ROOT
+
+
+@registry().mapped
+class Order:
+    __tablename__ = "orders"
+    number = sa.Column(sa.Integer, primary_key=True)
+
+
+def placed():
+    return Event(topic="orders", type="placed", payload={})
+
+
+def refused():
+    return pytest.raises(NoTransaction, match="placed was recorded after the last commit")
+
+
+def perform(session, steps):
+    for step in steps.split():
+        STEPS[step](session)
 
 
 def fail(session):
@@ -23,7 +51,10 @@ WRITE = sa.text("INSERT INTO orders VALUES (1)")
 STEPS = {
     "write": lambda session: session.execute(WRITE),
     "read": lambda session: session.execute(sa.text("SELECT FROM orders")),
-    "record": lambda session: record(session, Event(topic="orders", type="placed", payload={})),
+    "lock": lambda session: session.execute(sa.text("SELECT FROM orders FOR UPDATE")),
+    "record": lambda session: record(session, placed()),
+    "block": lambda session: session.begin().commit(),
+    "release": lambda session: session.get_nested_transaction().commit(),
     "commit": lambda session: session.commit(),
     "rollback": lambda session: session.rollback(),
     "savepoint": lambda session: session.begin_nested(),
@@ -46,63 +77,218 @@ def engine(database_url):
 
 
 @pytest.mark.parametrize(
-    ("steps", "warnings"),
+    "steps",
     [
-        ("write commit record", 1),
-        ("write commit read record record", 1),
-        ("record write", 1),
-        ("record commit record", 1),
-        ("write record commit", 0),
-        ("record commit read", 0),
-        ("record commit write", 0),
-        ("record rollback record", 1),
-        ("record commit write record", 0),
-        ("record rollback", 0),
-        ("write record", 0),
-        ("savepoint record undo", 0),
-        ("record fail", 0),
+        "write commit record",
+        "block record",
+        "write commit read record record",
+        "write commit lock record",
+        "record commit record",
+        "write commit record rollback record",
+        "write commit savepoint record release",
     ],
 )
 @KINDS
-def test_close(engine, caplog, open_on, steps, warnings):
-    with open_on(engine) as session:
-        for step in steps.split():
-            STEPS[step](session)
+def test_close_raises(engine, open_on, steps):
+    with refused(), open_on(engine) as session:
+        perform(session, steps)
+    assert engine.pool.checkedout() == 0
     session.close()
-    assert len(records(caplog, "job_not_committed")) == warnings
+
+
+@pytest.mark.parametrize(
+    "steps",
+    [
+        "record",
+        "record write",
+        "write record",
+        "record rollback record",
+        "savepoint release record",
+        "write commit record commit",
+        "record commit read",
+        "record commit write",
+        "write commit write record",
+        "write commit record write",
+        "write commit record rollback",
+        "write commit savepoint record undo",
+        "write commit record fail",
+    ],
+)
+@KINDS
+def test_close_is_quiet(engine, caplog, open_on, steps):
+    with open_on(engine) as session:
+        perform(session, steps)
+    assert (caplog.records, engine.pool.checkedout()) == ([], 0)
+
+
+@pytest.mark.parametrize("flushes", [False, True])
+def test_session_may_abandon_changes_on_any_bind(engine, flushes):
+    with Session(engine, binds={Order: engine.execution_options(logging_token="orders")}) as session:
+        perform(session, "write commit record")
+        session.add(Order(number=2))
+        if flushes:
+            session.flush()
     assert engine.pool.checkedout() == 0
 
 
+async def record_late(doing):
+    await doing.execute("SELECT 1")
+    await doing.commit()
+    await doing.record(placed())
+
+
 @pytest.mark.parametrize("kind", ["scoped_session", "binds", "async_session", "async_scoped_session+asyncpg"])
-def test_every_kind_of_session_warns(database_url, caplog, kind):
-    run_on(kind, database_url, lambda doing: doing.record(Event(topic="orders", type="placed", payload={})))
-    assert len(records(caplog, "job_not_committed")) == 1
+def test_every_kind_of_session_raises(database_url, kind):
+    with refused():
+        run_on(kind, database_url, record_late)
 
 
 @pytest.mark.parametrize("kind", ["connection+psycopg2", "async_connection", "async_connection+asyncpg"])
-def test_every_kind_of_connection_warns(database_url, caplog, kind):
-    run_on(kind, database_url, lambda doing: doing.record(Event(topic="orders", type="placed", payload={})))
-    assert len(records(caplog, "job_not_committed")) == 1
+def test_every_kind_of_connection_raises(database_url, kind):
+    with refused():
+        run_on(kind, database_url, record_late)
 
 
-def test_block_that_raises_is_quiet(engine, caplog):
-    with suppress(ValueError), engine.begin() as connection:
-        STEPS["record"](connection)
-        raise ValueError
-    assert not records(caplog, "job_not_committed")
+def test_refused_session_is_not_left_to_the_next_request(engine):
+    scoped = scoped_session(sessionmaker(engine))
+    scoped.info["user"] = 7
+    perform(scoped, "write commit record")
+    with refused():
+        scoped.remove()
+    assert scoped.info == {}
 
 
-def test_listener_can_record_while_the_transaction_begins(engine, caplog):
+@KINDS
+def test_error_of_a_block_is_kept(engine, open_on):
+    with pytest.raises(LookupError), open_on(engine) as session:
+        perform(session, "write commit record")
+        raise LookupError
+
+
+@pytest.mark.parametrize("open_on", [AsyncSession, lambda engine: engine.connect()], ids=["session", "connection"])
+@pytest.mark.parametrize("error", [LookupError, asyncio.CancelledError])
+@pytest.mark.parametrize("has_block", [True, False])
+def test_error_of_a_coroutine_is_kept(database_url, open_on, error, has_block):
+    engine = create_async_engine(dialect(database_url), poolclass=sa.NullPool)
+
+    async def work(session):
+        await session.execute(WRITE)
+        await session.commit()
+        await record_async(session, placed())
+        if error is LookupError:
+            raise LookupError
+        asyncio.current_task().cancel()
+        await asyncio.Event().wait()
+
+    async def request():
+        if has_block:
+            async with open_on(engine) as session:
+                await work(session)
+        session = await open_on(engine).__aenter__()
+        try:
+            await work(session)
+        finally:
+            await session.close()
+
+    with pytest.raises(error):
+        asyncio.run(request())
+
+
+def test_mock_of_an_async_session_can_be_closed():
+    session = AsyncMock(spec=AsyncSession)
+    asyncio.run(session.close())
+    session.close.assert_awaited_once()
+
+
+@pytest.mark.parametrize("propagates", [False, True])
+def test_flask_request_keeps_its_own_error(database_url, propagates):
+    app = flask.Flask("shop")
+    app.config.update(SQLALCHEMY_DATABASE_URI=dialect(database_url), PROPAGATE_EXCEPTIONS=propagates)
+    db = flask_sqlalchemy.SQLAlchemy(app, engine_options={"poolclass": sa.NullPool})
+
+    @app.get("/<int:status>")
+    def view(status):
+        perform(db.session, "write commit record")
+        if status == 500:
+            raise LookupError
+        return "" if status == 200 else flask.abort(status)
+
+    client = app.test_client()
+    assert client.get("/409").status_code == 409
+    if propagates:
+        with pytest.raises(LookupError):
+            client.get("/500")
+    else:
+        assert client.get("/500").status_code == 500
+    with refused():
+        client.get("/200")
+
+
+@pytest.mark.parametrize("is_async", [False, True])
+def test_fastapi_request_keeps_its_own_error(engine, database_url, is_async):
+    app = fastapi.FastAPI()
+
+    def sync_session():
+        session = Session(engine)
+        try:
+            yield session
+        finally:
+            session.close()
+
+    async def async_session():
+        async with AsyncSession(create_async_engine(dialect(database_url), poolclass=sa.NullPool)) as session:
+            yield session
+
+    @app.get("/{status}")
+    async def view(
+        status: int, session: Annotated[object, fastapi.Depends(async_session if is_async else sync_session)]
+    ):
+        if is_async:
+            await session.run_sync(perform, "write commit record")
+        else:
+            perform(session, "write commit record")
+        if status != 200:
+            raise LookupError if status == 500 else fastapi.HTTPException(status)
+
+    with TestClient(app) as client:
+        assert client.get("/409").status_code == 409
+        with pytest.raises(LookupError):
+            client.get("/500")
+        with refused():
+            client.get("/200")
+
+
+FIRST_EVENT = """
+import sys
+import {}
+assert ("sqlalchemy" in sys.modules) != ("outbox" in sys.modules)
+import outbox, sqlalchemy.orm
+engine = sqlalchemy.create_engine(sys.argv[1])
+owners = [sqlalchemy.orm.Session(engine), engine.connect()]
+for owner in owners:
+    owner.begin().commit()
+for owner in owners:
+    outbox.record(owner, outbox.Event(topic="orders", type="placed", payload=None))
+    try:
+        owner.close()
+    except outbox.NoTransaction:
+        print("refused")
+"""
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("first", ["outbox", "sqlalchemy.orm"])
+def test_first_event_of_a_process_is_guarded_in_any_order_of_imports(database_url, first):
+    command = [sys.executable, "-c", FIRST_EVENT.format(first), dialect(database_url)]
+    assert subprocess.check_output(command, cwd=ROOT, text=True).split() == ["refused"] * 2
+
+
+def test_listener_can_record_while_the_transaction_begins(engine):
     sa.event.listen(engine, "begin", STEPS["record"])
-    with engine.begin() as connection:
-        assert connection.exec_driver_sql("SELECT count(*) FROM outbox").scalar() == 1
-    assert not records(caplog, "job_not_committed")
-
-
-def test_connection_of_a_session_is_quiet_after_its_commit(engine, caplog):
-    with Session(engine) as session, session.begin():
-        STEPS["record"](session.connection())
-    assert not records(caplog, "job_not_committed")
+    with engine.connect() as connection:
+        for count in 1, 2:
+            with connection.begin():
+                assert connection.exec_driver_sql("SELECT count(*) FROM outbox").scalar() == count
 
 
 @KINDS
@@ -110,8 +296,7 @@ def test_committed_event_needs_no_other_statement(engine, open_on):
     statements = []
     sa.event.listen(engine, "before_cursor_execute", lambda *arguments: statements.append(arguments[2]))
     with open_on(engine) as session:
-        for step in ("record", "commit", "read"):
-            STEPS[step](session)
+        perform(session, "block record commit read")
     assert len(statements) == 2
 
 
@@ -120,21 +305,22 @@ def test_job_in_autocommit_mode_needs_no_other_statement(engine, open_on):
     statements = []
     sa.event.listen(engine, "before_cursor_execute", lambda *arguments: statements.append(arguments[2]))
     with open_on(engine.execution_options(isolation_level="AUTOCOMMIT")) as session:
+        STEPS["block"](session)
         JobWriter("public").record(session, Job(queue="mail", type="send", payload={}))
     assert len(statements) == 1
 
 
-def test_session_in_an_outer_transaction_is_quiet(engine, caplog):
+def test_session_may_leave_the_commit_to_an_outer_transaction(engine):
     with engine.begin() as connection, Session(connection) as session:
-        STEPS["record"](session)
-    assert not records(caplog, "job_not_committed")
+        perform(session, "write commit record")
+    with engine.connect() as connection:
+        assert connection.exec_driver_sql("SELECT count(*) FROM outbox").scalar() == 1
 
 
 @KINDS
 def test_it_is_freed_without_the_garbage_collector(engine, open_on):
     session = open_on(engine)
-    STEPS["record"](session)
-    session.commit()
+    perform(session, "block record commit")
     reference = weakref.ref(session)
     gc.disable()
     try:

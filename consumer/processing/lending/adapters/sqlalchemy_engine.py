@@ -14,6 +14,7 @@ from sqlalchemy.orm import Session
 from consumer.handlers import Registered
 from consumer.processing.lending.adapters.sqlalchemy_pool import Checkouts, DivertedPool
 from consumer.processing.lending.adapters.sqlalchemy_scope import EngineScope, lend_view
+from consumer.processing.lending.adapters.sqlalchemy_sessions import refuse_uncommitted
 from consumer.processing.lending.database import Database, Scope
 from consumer.processing.lending.drivers import DRIVERS, Driver
 from consumer.processing.lending.greenlets import in_greenlet
@@ -144,6 +145,8 @@ class EngineDatabase(Database):
         registry.clear()
         try:
             yield
+            if close and registry.has():
+                refuse_uncommitted(getattr(registry(), "sync_session", registry()))
         finally:
             if close and registry.has():
                 getattr(registry(), "sync_session", registry()).close()

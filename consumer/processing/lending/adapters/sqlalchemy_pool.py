@@ -131,7 +131,7 @@ class PooledView:
     def __init__(self, checkouts: Checkouts, connection: LentConnection) -> None:
         self._checkouts = checkouts
         self.dbapi_connection = connection
-        self._work_with_events: set[Work] = set()
+        self._event_inserts: list[Work] = []  # the work of each, in the latest transaction that has any
 
     def __getattr__(self, name: str) -> Any:
         if name in ("info", "record_info", "_connection_record"):
@@ -151,17 +151,23 @@ class PooledView:
         connection = self.dbapi_connection
         return driver_connection(connection) if connection.loan.driver.is_async else connection
 
-    def note_event(self, *, despite_other_writes: bool) -> None:
-        """Follow an event for `outbox.postgres.discarded`. Only earlier writes count as other writes."""
-        with self.dbapi_connection.loan.driver.lock:
-            work = self.dbapi_connection.begin_work()
-            if despite_other_writes or not work.first_write:
-                self._work_with_events.add(work)
+    def note_event(self) -> None:
+        """Tell `writes` that the latest statement has inserted events."""
+        if work := self.dbapi_connection.work:
+            if self._event_inserts and self._event_inserts[0].root is not work.root:
+                self._event_inserts.clear()
+            self._event_inserts.append(work)
 
-    def report_events(self, warn: Callable[[], None]) -> None:
-        """If a close would discard events, warn after the event's commit. A failed attempt loses nothing."""
-        if any(work.root.is_open and not work.is_undone for work in self._work_with_events):
-            self.dbapi_connection.loan.hooks.append(Hook(warn))
+    def writes(self) -> tuple[bool, bool]:
+        """Return whether the open transaction has events, and whether it has other writes, for `discarded`."""
+        view = self.dbapi_connection
+        inserts = [work for work in self._event_inserts if work.root.is_open]
+        has_events = any(not work.is_undone for work in inserts)
+        return has_events, view.write_count > len(inserts)
+
+    def fail_attempt(self, message: str) -> None:
+        """Fail the event, even if the handler catches the error of its close."""
+        self.dbapi_connection.loan.fail(message)
 
     def on_failed_attempt(self, callback: Callable[[], None]) -> None:
         """Tell `outbox.testing.capture` if the event's transaction is rolled back, which undoes this view's commits."""

@@ -27,7 +27,10 @@ from consumer.processing.lending.pending_commits import (
     is_unset,
 )
 from consumer.processing.lending.snapshots import Snapshot, is_container
+from outbox.errors import HandlerMisuse
 from outbox.loggers import Logger
+from outbox.postgres.discarded import has_unflushed_changes, writes_of
+from outbox.postgres.sqlalchemy_endings import open_connections
 
 _log = Logger("consumer.process")
 
@@ -169,6 +172,7 @@ class TrackedSession:
     def _defer(self, listeners: Listeners, arguments: tuple[object, ...], savepoint: Any, values: Any) -> None:
         restores: list[Callable[[], None]] = [self.history.record(), partial(_restore_values, values)]
         self._restores += restores
+        listeners = [*listeners, refuse_uncommitted]
         self._loan.hooks.append(Hook(partial(self._call, listeners, arguments, savepoint, restores)))
 
     def _call(
@@ -275,7 +279,16 @@ def has_unflushed_work(session: Session) -> bool:
         return True
     if not session.identity_map:  # as after close(). The other collections are slow to build
         return False
-    return bool(session.deleted or any(map(session.is_modified, session.dirty)))
+    return has_unflushed_changes(session)
+
+
+def refuse_uncommitted(session: Session, *_: object) -> None:
+    """Fail a deferred commit hook that has left writes in a Session, which is about to be released."""
+    if has_unflushed_work(session) or any(any(writes_of(each)) for each in open_connections(session)):
+        raise HandlerMisuse(
+            "a listener wrote through a session after the event's commit, and that write was discarded: write in a "
+            "before_commit listener, or commit a new session"
+        )
 
 
 def _function_name(function: Any) -> str:

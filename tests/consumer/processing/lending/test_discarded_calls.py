@@ -1,11 +1,13 @@
-"""A handler that closes a Session with uncommitted events gets the warning of a direct call."""
+"""A handler fails if it closes a Session with events that followed the last commit, as a direct call does."""
+
+from contextlib import nullcontext, suppress
 
 import pytest
 import sqlalchemy as sa
 from sqlalchemy.orm import Session, scoped_session
 
-from consumer import Consumer
-from outbox import Event, record
+from consumer import Consumer, Reject
+from outbox import Event, NoTransaction, record
 from outbox.postgres import split_sessions
 from tests.consumer.processing.application import Application, run
 from tests.support.bank import ADD_NOTE, Note
@@ -41,88 +43,85 @@ def perform(app, steps):
             STEPS[step](session)
 
 
-def warnings_in(caplog):
-    return len(records(caplog, "job_not_committed"))
-
-
 @pytest.mark.parametrize(
-    ("steps", "warnings"),
+    ("steps", "fails"),
     [
-        ("write commit enqueue", 1),
-        ("write commit read record record", 1),
-        ("write commit lock record", 1),
-        ("record write", 1),
-        ("record commit record", 1),
-        ("savepoint record release", 1),
-        ("savepoint record undo record", 1),
-        ("write record commit", 0),
-        ("record commit read", 0),
-        ("record commit write record", 0),
-        ("record rollback", 0),
-        ("record rollback read", 0),
-        ("write record", 0),
-        ("savepoint record undo", 0),
-        ("record fail", 0),
+        ("write commit enqueue", True),
+        ("write commit read record record", True),
+        ("write commit lock record", True),
+        ("record commit record", True),
+        ("commit savepoint record release", True),
+        ("commit savepoint record undo record", True),
+        ("write record commit", False),
+        ("record commit read", False),
+        ("record commit write record", False),
+        ("record commit record write", False),
+        ("commit record rollback read", False),
+        ("record", False),
+        ("commit savepoint record undo", False),
+        ("commit record fail", False),
     ],
 )
-def test_handler_warns_like_the_direct_call(app, bank, caplog, steps, warnings):
-    perform(Application(bank, "psycopg"), steps)
-    assert warnings_in(caplog) == warnings
-    caplog.clear()
-
-    assert app.run(lambda event: perform(app, steps)) == ["applied"]
-    assert warnings_in(caplog) == warnings
+def test_handler_fails_like_the_direct_call(app, bank, steps, fails):
+    with pytest.raises(NoTransaction) if fails else nullcontext():
+        perform(Application(bank, "psycopg"), steps)
+    assert app.run(lambda event: perform(app, steps)) == ["retry" if fails else "applied"]
 
 
-@pytest.mark.parametrize(("steps", "warnings"), [("write commit record", 1), ("write record commit read", 0)])
-def test_connection_warns_like_a_session(app, caplog, steps, warnings):
+@pytest.mark.parametrize(("steps", "outcome"), [("write commit record", "retry"), ("write record commit", "applied")])
+def test_connection_fails_like_a_session(app, steps, outcome):
     def handle(event):
         with app.engine.connect() as connection:
             for step in steps.split():
                 STEPS[step](connection)
 
-    assert app.run(handle) == ["applied"]
-    assert warnings_in(caplog) == warnings
+    assert app.run(handle) == [outcome]
 
 
-def test_failed_attempt_is_quiet(app, caplog):
+def test_attempt_fails_although_the_handler_catches_the_error(app, bank):
     def handle(event):
-        with app.Session() as session:
-            follow_up.enqueue(session)
-            raise ValueError
+        with suppress(NoTransaction):
+            perform(app, "write commit record")
 
     assert app.run(handle) == ["retry"]
-    assert warnings_in(caplog) == 0
+    assert bank.column("SELECT body FROM notes") == []
 
 
-def test_declared_session_is_committed_without_a_warning(sync_app, bank, caplog):
+def test_handlers_own_error_is_kept(app):
+    def handle(event):
+        with app.Session() as session:
+            session.commit()
+            follow_up.enqueue(session)
+            raise Reject("invalid")
+
+    assert app.run(handle) == ["dead"]
+
+
+def test_declared_session_is_committed(sync_app, bank):
     def handle(event, session):
         session.commit()
         follow_up.enqueue(session)
 
     assert run(bank, sync_app.consumer(), handle) == ["applied"]
     assert bank.column("SELECT type FROM outbox") == ["follow_up"]
-    assert warnings_in(caplog) == 0
 
 
-def test_session_in_autocommit_mode_is_quiet(sync_app, bank, caplog):
+def test_session_in_autocommit_mode_is_quiet(sync_app, bank):
     def handle(event):
         with Session(sync_app.engine.execution_options(isolation_level="AUTOCOMMIT")) as session:
             follow_up.enqueue(session)
 
     assert sync_app.run(handle) == ["applied"]
     assert bank.column("SELECT type FROM outbox") == ["follow_up"]
-    assert warnings_in(caplog) == 0
 
 
-def test_async_session_warns(async_app, bank, caplog):
+def test_async_session_fails(async_app, bank):
     async def handle(event):
         async with async_app.database() as session:
             await session.commit()
             await follow_up.enqueue_async(session)
 
-    assert run(bank, async_app.consumer(), handle) == ["applied"]
-    assert warnings_in(caplog) == 1
+    assert run(bank, async_app.consumer(), handle) == ["retry"]
 
 
 def test_two_binds_of_the_events_transaction_are_one_database(sync_app, bank, caplog, monkeypatch):
@@ -140,14 +139,28 @@ def test_two_binds_of_the_events_transaction_are_one_database(sync_app, bank, ca
     assert not records(caplog, "separate_commit")
 
 
-def test_delay_warns_despite_other_writes(sync_app, bank, caplog):
+@pytest.mark.parametrize("write", [STEPS["write"], STEPS["record"], lambda session: session.add(Note(body="note"))])
+@pytest.mark.parametrize("is_scoped", [False, True])
+def test_write_of_an_after_commit_listener_is_reported(sync_app, bank, caplog, write, is_scoped):
     scoped = scoped_session(sync_app.Session)
-    task = Consumer("mail", queues=["mail"], database=scoped).task(type="follow_up")(lambda: None)
 
     def handle(event):
-        STEPS["write"](scoped)
-        task.delay()
-        scoped.remove()
+        sa.event.listen(scoped(), "after_commit", lambda session: write(scoped if is_scoped else session))
+        scoped.commit()
 
     assert run(bank, sync_app.consumer(database=scoped), handle) == ["applied"]
-    assert warnings_in(caplog) == 1
+    assert len(records(caplog, "hook_failed")) == 1
+
+
+def test_after_commit_listener_may_read_and_commit_another_session(sync_app, bank, caplog):
+    def listener(session):
+        STEPS["read"](session)
+        perform(sync_app, "write commit")
+
+    def handle(event, session):
+        sa.event.listen(session, "after_commit", listener)
+        STEPS["write"](session)
+
+    assert run(bank, sync_app.consumer(), handle) == ["applied"]
+    assert bank.column("SELECT body FROM notes") == ["note"] * 2
+    assert not records(caplog, "hook_failed")

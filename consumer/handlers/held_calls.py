@@ -1,0 +1,126 @@
+"""Hold the calls of ``delay`` that precede a Flask request's first write, until it is known whether the request writes.
+
+A held call is in memory only, and has one of three ends:
+
+* Its Session commits: the call is recorded in that transaction.
+* A transaction of its Session has written, and ends without a commit: the call is dropped.
+* The request ends, and neither has happened: the call is committed alone.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Callable
+from contextvars import Context, copy_context
+from typing import Any, NamedTuple
+from weakref import WeakKeyDictionary
+
+from sqlalchemy import Connection, event
+from sqlalchemy.exc import SQLAlchemyError
+from sqlalchemy.orm import Session, SessionTransaction
+
+from outbox.postgres import drivers
+from outbox.postgres.discarded import flask_in_request, has_unflushed_changes, writes_of
+from outbox.postgres.sqlalchemy_endings import before_close, open_connections
+
+#: The attribute of ``flask.g`` with the Sessions that have held a call.
+_SESSIONS = "_consumer_sessions_with_calls"
+
+_by_session: WeakKeyDictionary[Session, _HeldCalls] = WeakKeyDictionary()
+
+
+class _Call(NamedTuple):
+    """A call, and the context in which it was made, which has its tenant and its trace."""
+
+    join: Callable[[Session], None]
+    commit_alone: Callable[[], None]
+    context: Context
+
+
+def hold(session: Session, join: Callable[[Session], None], commit_alone: Callable[[], None]) -> None:
+    """Call at most one of the two functions, by the end of the current request."""
+    flask = flask_in_request()
+    # A request may share an application context that outlives it, and that context's teardown functions may commit.
+    flask.request_tearing_down.connect(_end_request)
+    flask.appcontext_tearing_down.connect(_end_request)
+    flask.g.setdefault(_SESSIONS, set()).add(session)
+    if session not in _by_session:
+        _by_session[session] = _HeldCalls(session)
+    _by_session[session].calls.append(_Call(join, commit_alone, copy_context()))
+
+
+def join_transaction(session: Session) -> None:
+    """Record the Session's held calls in its transaction, unless a savepoint could undo them."""
+    held = _by_session.get(session)
+    if held is None or not held.calls or session.in_nested_transaction():
+        return
+    calls = list(held.calls)
+    held.calls.clear()
+    drivers.flush(session)  # its listeners must not run in a call's context
+    for call in calls:
+        call.context.run(call.join, session)
+
+
+def _end_request(_app: object, **_: object) -> None:
+    from flask import g
+
+    for session in list(g.get(_SESSIONS, ())):
+        _by_session[session].commit_unless_written(session)
+
+
+class _HeldCalls:
+    """The calls of one Session, and the listeners that follow its transactions. It does not refer to the Session."""
+
+    def __init__(self, session: Session) -> None:
+        self.calls: deque[_Call] = deque()
+        self._has_written = False
+        self._has_only_selected = True
+        event.listen(session, "before_commit", join_transaction)
+        event.listen(session, "after_transaction_create", self._on_transaction_create)
+        event.listen(session, "after_transaction_end", self._on_transaction_end)
+        event.listen(session, "after_begin", lambda _session, _transaction, connection: self._follow(connection))
+        event.listen(session, "after_rollback", self._note_changes)
+        before_close(session)[__name__] = self._note_changes
+        for connection in open_connections(session):
+            self._follow(connection)
+
+    def commit_unless_written(self, session: Session) -> None:
+        """If the Session has written, the calls keep waiting, because a teardown function may still commit it."""
+        self._note_changes(session)
+        for connection in open_connections(session):
+            self._note_writes(connection)
+        while self.calls and not self._has_written:
+            call = self.calls.popleft()
+            call.context.run(call.commit_alone)
+
+    def _follow(self, connection: Connection) -> None:
+        event.listen(connection, "before_cursor_execute", self._on_statement)
+        event.listen(connection, "rollback", self._note_writes)
+
+    def _on_statement(self, _connection: Connection, _cursor: object, statement: str, *_: Any) -> None:
+        if not statement.lstrip().upper().startswith("SELECT"):
+            self._has_only_selected = False
+
+    def _on_transaction_create(self, _session: Session, transaction: SessionTransaction) -> None:
+        if transaction.parent:  # a flush or a savepoint, whose failure would leave no trace on the server
+            self._has_written = True
+
+    def _on_transaction_end(self, _session: Session, transaction: SessionTransaction) -> None:
+        if transaction.parent:
+            return
+        if self._has_written:
+            self.calls.clear()
+        self._has_written = False
+        self._has_only_selected = True
+
+    def _note_changes(self, session: Session) -> None:
+        if self.calls and has_unflushed_changes(session):
+            self._has_written = True
+
+    def _note_writes(self, connection: Connection) -> None:
+        if self._has_written or not self.calls:
+            return
+        try:
+            self._has_written = any(writes_of(connection))
+        except SQLAlchemyError:  # the transaction has failed, and has released the locks that would tell
+            self._has_written = not self._has_only_selected

@@ -1,0 +1,228 @@
+"""A call of `delay` before a Flask request's first write shares the fate of the request's writes."""
+
+from contextlib import nullcontext, suppress
+
+import flask
+import flask_sqlalchemy
+import psycopg
+import pytest
+import sqlalchemy as sa
+from sqlalchemy.orm import registry, scoped_session, sessionmaker
+
+from consumer import Consumer
+from consumer.testing import eager
+from outbox import InvalidEvent, context
+from outbox.envelope import decode_json
+from tests.support.drivers import dialect
+
+
+@registry().mapped
+class Order:
+    __tablename__ = "orders"
+    id = sa.Column(sa.Integer, primary_key=True)
+    state = sa.Column(sa.Text)
+
+
+@pytest.fixture
+def shared_tables():
+    return """
+        CREATE TABLE orders (
+            id int PRIMARY KEY, state text CHECK (state <> 'refused'), parent int REFERENCES orders INITIALLY DEFERRED
+        )
+    """
+
+
+class Shop:
+    """A site with one order and one task. A request performs steps, which are this class's methods."""
+
+    def __init__(self, url, connection, has_extension=True):
+        self._connection = connection
+        connection.execute("INSERT INTO orders VALUES (1, 'paid')")
+        self.app = flask.Flask("shop")
+        if has_extension:
+            self.app.config["SQLALCHEMY_DATABASE_URI"] = dialect(url)
+            database = flask_sqlalchemy.SQLAlchemy(self.app, engine_options={"poolclass": sa.NullPool})
+            self.session = database.session
+        else:
+            database = self.session = scoped_session(
+                sessionmaker(sa.create_engine(dialect(url), poolclass=sa.NullPool))
+            )
+            self.app.teardown_request(lambda _: self.session.remove())
+        self.ran = []
+        consumer = Consumer("shop", queues=["work"], database=database)
+        self.refund = consumer.task(type="refund")(lambda label: self.ran.append(label))
+        self.app.add_url_rule("/<steps>", view_func=self.perform)
+
+    def request(self, steps):
+        return self.app.test_client().get(f"/{steps}").status_code
+
+    def perform(self, steps):
+        for number, step in enumerate(steps.split()):
+            self._number = number
+            with suppress(sa.exc.DBAPIError) if step.endswith("!") else nullcontext():
+                (getattr(self, step.rstrip("!"), None) or getattr(self.session, step.rstrip("!")))()
+        return ""
+
+    def calls(self):
+        stored = self._connection.execute("SELECT data FROM outbox ORDER BY position").fetchall()
+        return self.ran + [decode_json(data)["label"] for (data,) in stored]
+
+    def delay(self):
+        self.refund.delay(self._number)
+
+    def read(self):
+        return self.session.get_one(Order, 1)
+
+    def lock(self):
+        self.session.get_one(Order, 1, with_for_update=True)
+
+    def change(self):
+        self.read().state = "cancelled"
+
+    def spoil(self):
+        self.read().state = "refused"
+
+    def delete(self):
+        self.session.delete(self.read())
+
+    def update(self):
+        self.session.execute(sa.text("UPDATE orders SET state = 'cancelled'"))
+
+    def bad_update(self):
+        self.session.execute(sa.text("UPDATE orders SET state = 'refused'"))
+
+    def orphan(self):
+        self.session.execute(sa.text("UPDATE orders SET parent = 9"))
+
+    def bad_read(self):
+        self.session.execute(sa.text("SELECT 1 / 0"))
+
+    def bad_block(self):
+        with self.session.begin():
+            self.bad_update()
+
+    def bad_savepoint(self):
+        with self.session.begin_nested():
+            self.bad_update()
+
+    def delay_in_bad_savepoint(self):
+        with self.session.begin_nested():
+            self.delay()
+            self.bad_update()
+
+    def disconnect(self):
+        backend = self.session.connection().connection.driver_connection.info.backend_pid
+        self._connection.execute("SELECT pg_terminate_backend(%s, 10000)", [backend])
+
+    def abort(self):
+        flask.abort(409)
+
+
+@pytest.fixture
+def db(database_url):
+    with psycopg.connect(database_url, autocommit=True) as connection:
+        yield connection
+
+
+@pytest.fixture
+def shop(database_url, db):
+    return Shop(database_url, db)
+
+
+#: The steps of a request, its status, and the numbers of the steps whose calls are made. A "!" catches an error.
+CASES = [
+    ("read delay change commit", 200, [1]),
+    ("delay change delay commit", 200, [0, 2]),
+    ("delay bad_savepoint! commit", 200, [0]),
+    ("delay delay_in_bad_savepoint! commit", 200, [0]),
+    ("delay", 200, [0]),
+    ("read delay delay read", 200, [1, 2]),
+    ("delay lock", 200, [0]),
+    ("read delay rollback", 200, [1]),
+    ("delay read abort", 409, [0]),
+    ("delay bad_read! rollback", 200, [0]),
+    ("change commit read delay", 200, [3]),
+    ("delay commit update rollback", 200, [0]),
+    ("update rollback delay", 200, [2]),
+    ("delay bad_update! delay", 200, [2]),
+    ("delay spoil commit! delay", 200, [3]),
+    ("read delay spoil commit", 500, []),
+    ("delay orphan commit", 500, []),
+    ("delay bad_update", 500, []),
+    ("delay bad_block", 500, []),
+    ("delay bad_savepoint", 500, []),
+    ("delay change abort", 409, []),
+    ("delay delete close", 200, []),
+    ("delay change rollback", 200, []),
+    ("read delay update abort", 409, []),
+    ("read delay update rollback change commit", 200, []),
+    ("read delay rollback update abort", 409, []),
+    ("change commit delay bad_update", 500, []),
+]
+
+
+@pytest.mark.parametrize(("steps", "status", "calls"), CASES)
+@pytest.mark.parametrize(
+    "mode", ["extension", *(pytest.param(each, marks=pytest.mark.long) for each in ("scoped session", "eager"))]
+)
+def test_call_shares_the_fate_of_the_requests_writes(database_url, db, mode, steps, status, calls):
+    shop = Shop(database_url, db, has_extension=mode != "scoped session")
+    with eager() if mode == "eager" else nullcontext():
+        assert shop.request(steps) == status
+    assert shop.calls() == calls
+    assert shop.request("change commit") == 200
+    assert shop.calls() == calls
+
+
+def test_call_commits_in_the_transaction_of_the_write(shop, db):
+    shop.request("delay change commit")
+    assert db.execute("SELECT outbox.xmin = orders.xmin FROM outbox, orders").fetchall() == [(True,)]
+
+
+def test_lost_connection_of_a_reading_request_keeps_the_call(shop):
+    assert shop.request("read delay disconnect") == 200
+    assert shop.calls() == [1]
+
+
+@pytest.mark.parametrize(("steps", "calls"), [("delay change", [0]), ("delay change abort", [])])
+def test_teardown_may_commit(shop, steps, calls):
+    shop.app.teardown_appcontext(lambda _: "abort" in steps or shop.session.commit())
+    shop.request(steps)
+    assert shop.calls() == calls
+
+
+def test_request_in_a_lasting_application_context_releases_its_call(shop):
+    with shop.app.app_context():
+        for count in 1, 2:
+            shop.request("read delay")
+            assert len(shop.calls()) == count
+
+
+def test_call_outside_a_request_commits_at_once(shop):
+    with shop.app.app_context():
+        shop.perform("read delay")
+        assert shop.calls() == [1]
+
+
+def test_call_in_a_streamed_response_is_recorded(shop):
+    @shop.app.get("/stream/")
+    def stream():
+        return flask.stream_with_context(shop.perform(steps) for steps in ["read delay"])
+
+    assert shop.app.test_client().get("/stream/").text == ""
+    assert shop.calls() == [1]
+
+
+@pytest.mark.parametrize("steps", ["read", "change commit"])
+def test_call_keeps_the_context_in_which_it_was_made(shop, db, steps):
+    with shop.app.test_request_context():
+        with context.bind(tenant="a"):
+            shop.refund.delay("held")
+        with context.bind(tenant="b"):
+            shop.perform(steps)
+    assert db.execute("SELECT headers ->> 'tenant' FROM outbox").fetchall() == [("a",)]
+
+
+def test_invalid_call_is_refused_at_once(shop):
+    with shop.app.test_request_context(), pytest.raises(InvalidEvent):
+        shop.refund.delay("x" * 2_000_000)
