@@ -4,8 +4,8 @@ Committed rows are read with `capture`'s URL, or on Django's connection. A trans
 visible only to its own connection, so it is read there. The reads use the driver's connection, and therefore do not
 count in a test's assertions about queries.
 
-Invariant: a read does not disturb the test. It waits for none of the test's locks, leaves no connection or transaction
-open, and is skipped if the test has made it impossible. The result then keeps the events of the earlier reads.
+Invariant: a read does not disturb the test. It waits for none of the test's locks, leaves no transaction open, and is
+skipped if the test has made it impossible. The result then keeps the events of the earlier reads.
 """
 
 from __future__ import annotations
@@ -109,13 +109,12 @@ class TableEvents:
         if self._server is None:
             return None
         try:
-            with closing(self._server):
-                return self._server.read(query)
+            return self._server.read(query)
         except (psycopg.OperationalError, SettingsError):
             return None
 
     def _watch_server(self, database_url: str) -> None:
-        self._server = Server(database_url)
+        self._server = self._cleanup.enter_context(closing(Server(database_url)))
         self._server_start = self._ask_server(now) or _BEGINNING
         listen(Session, "after_commit", self._after_commit)
         self._cleanup.callback(remove, Session, "after_commit", self._after_commit)

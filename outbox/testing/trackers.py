@@ -246,8 +246,7 @@ class ServerTracker:
         if all(write.state == "committed" for write in self._writes):
             return
         try:
-            with closing(self._server):
-                rows = self._server.read(partial(count_rows, ids=list(self._earlier)))
+            rows = self._server.read(partial(count_rows, ids=list(self._earlier)))
         except psycopg.OperationalError:  # the test has dropped the database or stopped the server
             return
         rows.subtract(self._earlier)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
+from unittest.mock import Mock
 
 import psycopg
 import pytest
@@ -26,6 +27,9 @@ pytestmark = pytest.mark.long
 END_OTHER_SESSIONS = """
     SELECT pg_terminate_backend(pid, 60000) FROM pg_stat_activity
     WHERE datname = current_database() AND pid <> pg_backend_pid() AND backend_type = 'client backend'
+"""
+CAPTURE_SESSIONS = """
+    SELECT FROM pg_stat_activity WHERE datname = current_database() AND application_name = 'outbox capture'
 """
 LOCK_WAITS = "SELECT FROM pg_stat_activity WHERE datname = current_database() AND wait_event_type = 'Lock'"
 
@@ -150,9 +154,28 @@ def test_database_can_be_dropped(url: str, postgres_url: str) -> None:
 
 def test_fixture_keeps_no_connection(outbox_database_url: str, outbox_events: CapturedEvents) -> None:
     assert outbox_events == []
-    query = "SELECT FROM pg_stat_activity WHERE datname = current_database() AND application_name = 'outbox capture'"
     with psycopg.connect(outbox_database_url, autocommit=True) as connection:
-        eventually(lambda: not connection.execute(query).rowcount)
+        eventually(lambda: not connection.execute(CAPTURE_SESSIONS).rowcount)
+
+
+def test_reads_share_a_connection(url: str, other: psycopg.Connection, monkeypatch: pytest.MonkeyPatch) -> None:
+    connect = Mock(wraps=connections.connect)
+    monkeypatch.setattr(connections, "connect", connect)
+    with capture(url) as events, psycopg.connect(url) as uncommitted:
+        record(uncommitted, event(key="open"))
+        for number in range(30):
+            other.execute(insert(f"row {number}"))
+            assert events[number].key == f"row {number}"
+    assert connect.call_count < 10  # two, unless the machine stalls
+
+
+def test_read_after_the_idle_connection_has_ended(url: str, other: psycopg.Connection) -> None:
+    with capture(url) as events:
+        with other.transaction():
+            other.execute(insert("row"))
+            record(other, event(key="recorded"))
+        eventually(lambda: not other.execute(CAPTURE_SESSIONS).rowcount)
+        assert keys(events) == ["row", "recorded"]
 
 
 @pytest.mark.parametrize("unused_url", ["sqlite://", "mysql:///shop", "postgresql:///shop?host={folder}"])
