@@ -35,8 +35,9 @@ if TYPE_CHECKING:
 class TaskBackend(BaseTaskBackend):
     """Records each call as a job, in the caller's transaction if there is one.
 
-    Its ``OPTIONS`` are ``TRANSACTION``; ``RETRY``, a dictionary of the arguments of `consumer.Retry`;
-    ``TIMEOUT_SECONDS``; and ``TASKS``, which overrides those three for the tasks whose import paths are its keys.
+    Its ``OPTIONS`` are ``TRANSACTION``, which is required; ``RETRY``, a dictionary of the arguments of
+    `consumer.Retry`; ``TIMEOUT_SECONDS``; and ``TASKS``, which overrides those three for the tasks whose import paths
+    are its keys.
     """
 
     supports_async_task = supports_defer = supports_get_result = supports_priority = True

@@ -5,7 +5,7 @@ from __future__ import annotations
 from importlib.util import find_spec
 from typing import Any
 
-from django.core.checks import CheckMessage, Error, Warning
+from django.core.checks import CheckMessage, Error
 from django.db import connections
 
 from consumer.django import configuration
@@ -32,16 +32,17 @@ def check_setting(**_: Any) -> list[CheckMessage]:
 
 
 def check_driver(**_: Any) -> list[CheckMessage]:
-    """Warn a site that was on psycopg2 until this package installed psycopg 3."""
+    """Stop a site whose driver may have changed because this package installed psycopg 3."""
     drivers = {each.Database.__name__ for each in connections.all() if each.vendor == "postgresql"}  # type: ignore[attr-defined]  # not in the stubs
     if "psycopg" not in drivers or not find_spec("psycopg2"):
         return []
     return [
-        Warning(
-            "psycopg2 is installed, but Django uses psycopg 3, which outbox-consumer requires. Raw SQL with `IN %s`, "
-            "and psycopg2's execute_values, fail on psycopg 3.",
-            hint="Use `= ANY(%s)` with a list, and executemany, then uninstall psycopg2. To keep Django on psycopg2, "
-            'see "Django > Sites on psycopg2" in the manual.',
-            id="outbox_consumer.W001",
+        Error(
+            "psycopg2 is installed, but Django uses psycopg 3, which outbox-consumer requires. Code that was written "
+            "for psycopg2 can fail on it, or return other results.",
+            hint='To keep Django on psycopg2 or to port the code, see "Django > Sites on psycopg2" in the manual. If '
+            "the site is meant to use psycopg 3, uninstall psycopg2, or add this setting: "
+            'SILENCED_SYSTEM_CHECKS = ["outbox_consumer.E006"]',
+            id="outbox_consumer.E006",
         )
     ]

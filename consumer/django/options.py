@@ -12,16 +12,24 @@ from outbox.errors import SettingsError
 #: Keyword arguments of `consumer.Consumer.job`.
 JobOptions = dict[str, Any]
 
-_DEFAULTS: Mapping[str, Any] = {"TRANSACTION": True, "RETRY": {}, "TIMEOUT_SECONDS": None}
+_DEFAULTS: Mapping[str, Any] = {"RETRY": {}, "TIMEOUT_SECONDS": None}
+#: Neither default is safe: one repeats a task's commits, and the other undoes its record of the mail that it has sent.
+_STATE_TRANSACTION = (
+    'OPTIONS must state whether tasks run in a transaction. Add "TRANSACTION": False to make each write permanent at '
+    'once, as other backends do, or "TRANSACTION": True to roll back the writes of a failed attempt, including its '
+    "record of any mail that it has sent"
+)
 
 
 def parse_options(options: Mapping[str, Any]) -> tuple[JobOptions, dict[str, JobOptions]]:
     """Return the options of all tasks, and those of the tasks that have their own, by import path.
 
     Raises:
-        SettingsError: An option is unknown or invalid.
+        SettingsError: An option is unknown or invalid, or ``TRANSACTION`` is missing.
     """
     _check_keys("OPTIONS", options, "TASKS")
+    if "TRANSACTION" not in options:
+        raise SettingsError(_STATE_TRANSACTION)
     default, tasks = {**_DEFAULTS, **options}, options.get("TASKS", {})
     if not isinstance(tasks, Mapping):
         raise SettingsError("OPTIONS['TASKS'] must be a dictionary from each task's import path to its options")
@@ -42,7 +50,7 @@ def check_paths(options: Mapping[str, Any]) -> None:
 
 
 def _check_keys(name: str, options: object, *others: str) -> None:
-    known = [*_DEFAULTS, *others]
+    known = ["TRANSACTION", *_DEFAULTS, *others]
     if not isinstance(options, Mapping):
         raise SettingsError(f"{name} must be a dictionary, with any of the keys {', '.join(known)}")
     if unknown := options.keys() - known:

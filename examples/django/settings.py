@@ -12,6 +12,7 @@ INSTALLED_APPS = ["consumer.django", "examples.django.orders"]
 ROOT_URLCONF = "examples.django.orders.views"
 USE_TZ = True
 DEFAULT_AUTO_FIELD = "django.db.models.BigAutoField"
+SILENCED_SYSTEM_CHECKS = ["outbox_consumer.E006"]  # the site uses psycopg 3, even if psycopg2 is installed
 
 _options = conninfo_to_dict(database_url_from_environment())
 DATABASES = {

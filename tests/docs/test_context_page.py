@@ -262,6 +262,7 @@ def django_site(site: Site) -> Iterator[str]:
         site.folder / "config/settings.py",
         DJANGO_SETTINGS.format(database=database, needs_backport=django.VERSION < (6,)),
         shown(page, "settings"),
+        shown(page, "psycopg3"),  # other tests need psycopg2
         f"OUTBOX['REDIS_URL'] = {site.redis_url!r}\n",
         shown(page, "middleware"),
     )

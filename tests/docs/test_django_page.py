@@ -32,7 +32,7 @@ def write_project(folder: Path, ports: list[str]) -> None:
         tasks = "django_tasks"
         settings += 'INSTALLED_APPS += ["django_tasks"]\n'
     with (folder / "config/settings.py").open("a") as file:
-        file.write(settings + shown(PAGE, "middleware"))
+        file.write(settings + shown(PAGE, "middleware") + shown(PAGE, "psycopg3"))  # other tests need psycopg2
     for block in blocks(ROOT / PAGE):
         if block.mark == "file":
             (folder / block.name).write_text(block.text.replace("django.tasks", tasks))

@@ -53,6 +53,7 @@ def port(site: DjangoProject, redis_url: str) -> None:
     own += ['INSTALLED_APPS = ["shop"]', 'ROOT_URLCONF = "shop.urls"', 'ALLOWED_HOSTS = ["testserver"]', ""]
     settings.write_text("\n".join(own))
     site.configure(re.sub(r'redis://[^"]+', redis_url, shown(PAGE, "settings")))
+    site.configure(shown("docs/how-to/django.md", "psycopg3"))  # other tests need psycopg2
     site.configure(f"OUTBOX['OUTBOX_KEY_PREFIX'] = {PREFIX!r}")
     site.write("apps/shop/consumers.py", shown(PAGE, "decorator"))
     for file in (Path(__file__).parent / "celery_site").glob("*.py"):

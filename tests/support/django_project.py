@@ -31,9 +31,10 @@ DATABASES = {{"default": {database!r}}}
 INSTALLED_APPS = ["consumer.django", "shop"] + ["django_tasks"] * (django.VERSION < (6,))
 OUTBOX = {{"REDIS_URL": {redis_url!r}, "OUTBOX_KEY_PREFIX": {prefix!r}, "CONSUMER_CLAIM_SECONDS": 2}}
 TASKS = {{"default": {{
-    "BACKEND": "consumer.django.TaskBackend", "OPTIONS": {{"RETRY": {{"attempts": 3, "first_seconds": 0.05}}}}
+    "BACKEND": "consumer.django.TaskBackend",
+    "OPTIONS": {{"TRANSACTION": True, "RETRY": {{"attempts": 3, "first_seconds": 0.05}}}},
 }}}}
-SILENCED_SYSTEM_CHECKS = ["outbox_consumer.W001"]
+SILENCED_SYSTEM_CHECKS = ["outbox_consumer.E006"]
 """
 #: The start of every module and script.
 _IMPORTS = """

@@ -181,7 +181,6 @@ def test_migrate_leaves_no_timeout_in_an_enclosing_transaction(project):
         ("OUTBOX['CONCURRENCY'] = 4", "Did you mean 'CONSUMER_CONCURRENCY'?"),
         ("OUTBOX['CONSUMER_THREADS'] = 4", "Did you mean 'CONSUMER_CONCURRENCY'?"),
         ("OUTBOX['DATABASE'] = 'other'", "'other', which is not in DATABASES"),
-        ("SILENCED_SYSTEM_CHECKS = []", "psycopg2 is installed, but Django uses psycopg 3"),
         ("TASKS['default']['OPTIONS']['RETRY'] = {'attempts': 0}", "attempts must be 1 to 10,000"),
         ("TASKS['default']['OPTIONS']['retries'] = 1", "not retries"),
         ("TASKS['default']['QUEUES'] = []", "QUEUES is empty"),
@@ -199,6 +198,44 @@ def test_checks_are_quiet_on_a_site_that_keeps_psycopg2(project):
     project.is_forked = False  # the settings must run before Django imports its driver
     project.configure(_documented("psycopg2") + "\nSILENCED_SYSTEM_CHECKS = []")
     assert "no issues (0 silenced)" in project.manage("check").stdout
+
+
+def test_site_that_has_both_drivers_must_state_its_choice(project):
+    project.configure("SILENCED_SYSTEM_CHECKS = []")
+    for command in ["check"], ["migrate"], ["outbox_worker"], ["outbox", "doctor"]:
+        done = project.manage(*command, check=False)
+        assert done.returncode == 1
+        assert _documented("psycopg3").strip() in done.stderr
+    project.configure(_documented("psycopg3"))
+    assert "no issues (1 silenced)" in project.manage("check").stdout
+
+
+@pytest.mark.parametrize(
+    "setting",
+    [
+        "import sys; sys.modules['psycopg2'] = None",
+        "DATABASES = {'default': {'ENGINE': 'django.db.backends.sqlite3', 'NAME': ':memory:'}}",
+    ],
+    ids=["one driver", "SQLite"],
+)
+def test_checks_are_quiet_if_the_driver_cannot_have_changed(project, setting):
+    project.configure(f"{setting}\nSILENCED_SYSTEM_CHECKS = []")
+    assert "no issues (0 silenced)" in project.manage("check").stdout
+
+
+@pytest.mark.parametrize("options", [{}, {"TASKS": {"shop.work.note": {"TRANSACTION": True}}}])
+@pytest.mark.any_django
+def test_backend_must_state_whether_tasks_have_a_transaction(project, options):
+    project.module("work", "@task\ndef note(): ...")
+    project.configure(f"TASKS['default']['OPTIONS'] = {options!r}")
+    for command in ["check"], ["outbox_worker"], ["outbox", "doctor"]:
+        done = project.manage(*command, check=False)
+        assert done.returncode == 1
+        assert 'Add "TRANSACTION": False' in done.stderr
+    project.configure("SILENCED_SYSTEM_CHECKS += ['outbox_consumer.E005']")
+    assert 'Add "TRANSACTION": False' in project.manage("outbox_worker", check=False).stderr
+    project.configure("TASKS['default']['OPTIONS']['TRANSACTION'] = False")
+    assert "no issues (1 silenced)" in project.manage("check").stdout
 
 
 @pytest.mark.any_django

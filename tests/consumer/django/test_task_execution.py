@@ -96,7 +96,7 @@ def test_error_with_a_character_that_the_database_lacks(tmp_path, postgres_url, 
 @pytest.mark.any_django
 def test_check_names_an_invalid_option(project, options, message):
     project.module("work", "@task\ndef note(): ...")
-    project.configure(f"TASKS['default']['OPTIONS'] = {options!r}")
+    project.configure(f"TASKS['default']['OPTIONS'] |= {options!r}")
     assert message in project.manage("check", check=False).stderr
 
 

@@ -19,7 +19,7 @@ DATABASES = {
 if os.environ["CODE"] != "django":
     _OPTIONS = {"TRANSACTION": os.environ["CODE"] == "django_task"}
     TASKS = {"default": {"BACKEND": "consumer.django.TaskBackend", "OPTIONS": _OPTIONS}}
-SILENCED_SYSTEM_CHECKS = ["outbox_consumer.W001"]  # psycopg2 is installed for other tests
+SILENCED_SYSTEM_CHECKS = ["outbox_consumer.E006"]  # psycopg2 is installed for other tests
 DEFAULT_AUTO_FIELD = "django.db.models.AutoField"
 
 _CACHE_PREFIX = os.environ["DB_NAME"]  # the cases share a server
