@@ -15,9 +15,9 @@ JobOptions = dict[str, Any]
 _DEFAULTS: Mapping[str, Any] = {"RETRY": {}, "TIMEOUT_SECONDS": None}
 #: Neither default is safe: one repeats a task's commits, and the other undoes its record of the mail that it has sent.
 _STATE_TRANSACTION = (
-    'OPTIONS must state whether tasks run in a transaction. Add "TRANSACTION": False to make each write permanent at '
-    'once, as other backends do, or "TRANSACTION": True to roll back the writes of a failed attempt, including its '
-    "record of any mail that it has sent"
+    'the OPTIONS of TaskBackend must state whether tasks run in a transaction. Add "TRANSACTION": False to make each '
+    'write permanent at once, as other backends do, or "TRANSACTION": True to roll back the writes of a failed '
+    "attempt, including its record of any mail that it has sent"
 )
 
 
