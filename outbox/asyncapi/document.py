@@ -7,6 +7,7 @@ Everything is added in sorted order, so that the document does not depend on the
 
 from __future__ import annotations
 
+import re
 from collections.abc import Mapping
 from types import ModuleType
 from typing import Any
@@ -21,6 +22,8 @@ from outbox.extension import ConsumerDescription, HandlerDescription, consumer_e
 _Object = dict[str, Any]
 #: A declaration, and the variable or consumer in which it was found.
 _Found = tuple[EventType[Any], str]
+#: AsyncAPI 3.0, "Components Object".
+_NOT_IN_COMPONENT_KEY = re.compile(r"[^A-Za-z0-9._-]")
 
 
 def build_document(modules: Mapping[str, ModuleType]) -> _Object:
@@ -41,6 +44,7 @@ def build_document(modules: Mapping[str, ModuleType]) -> _Object:
         "info": {"title": ", ".join(sorted(modules)), "version": "unversioned"},
         "channels": dict(sorted(document.channels.items())),
         "operations": document.operations,
+        "components": {"messages": document.declared_messages()},
     }
 
 
@@ -98,6 +102,14 @@ class _Document:
                 f"{first_origin} and {origin} declare {type!r} on topic {topic!r} with different payloads; "
                 "share one declaration, or give each payload its own type"
             )
+
+    def declared_messages(self) -> dict[str, _Object]:
+        """Return a reference to each declared message. A renderer omits the messages that only a channel lists."""
+        references: dict[str, _Object] = {}
+        for topic, type in self._origins:
+            key = unused_name(_NOT_IN_COMPONENT_KEY.sub("_", f"{topic}.{type}"), references)
+            references[key] = {"$ref": _reference("channels", topic, "messages", type)}
+        return references
 
     def add_consumer(self, consumer: ConsumerDescription) -> None:
         received: dict[str, list[str]] = {topic: [] for topic in sorted(consumer.topics)}

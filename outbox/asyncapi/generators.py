@@ -6,6 +6,8 @@ Neither library can describe the other's classes, so each leaves a placeholder w
 from __future__ import annotations
 
 import dataclasses
+import enum
+import re
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from typing import Any, get_origin
@@ -45,15 +47,60 @@ def generate(kind: Any, placeholder: Placeholder) -> Generated:
             raise error from None
 
 
+class _Generator(GenerateJsonSchema):
+    """Describes what pydantic writes, where its own generator describes something narrower."""
+
+    def handle_invalid_for_json_schema(self, schema: Any, error_info: str) -> Schema:
+        return {}  # only the application's own code knows this value's form
+
+    def ser_schema(self, schema: Any) -> Schema | None:
+        if "function" in schema and "return_schema" not in schema and _is_foreign(schema["function"]):
+            return {}  # pydantic would assume that the serializer keeps the type
+        return super().ser_schema(schema)
+
+    def model_schema(self, schema: Any) -> Schema:
+        fields = super().model_schema(schema)
+        if _is_foreign(schema["cls"].model_dump):
+            return {"anyOf": [fields, {"description": "Whatever the class's own model_dump returns."}]}
+        return fields
+
+    def enum_schema(self, schema: Any) -> Schema:
+        generated = super().enum_schema(schema)
+        _allow_other_members(schema["cls"], generated)
+        return generated
+
+    def decimal_schema(self, schema: Any) -> Schema:
+        return {"type": "string", "format": "decimal"}  # as msgspec has it
+
+    def str_schema(self, schema: Any) -> Schema:
+        generated = super().str_schema(schema)
+        pattern = schema.get("pattern")
+        if isinstance(pattern, re.Pattern) and pattern.flags != re.UNICODE:  # the schema cannot have its flags
+            generated["x-pattern"] = generated.pop("pattern")
+        return generated
+
+
+def _is_foreign(function: object) -> bool:
+    """Return whether a function is not pydantic's own, so that pydantic does not know what it returns."""
+    module = getattr(function, "__module__", None) or ""
+    return not module.startswith(("pydantic.", "pydantic_core.", "pydantic_extra_types.", "sqlmodel."))
+
+
+def _allow_other_members(cls: Any, schema: Schema) -> None:
+    """Make an enum's members mere examples if it can create others, as a flag does for combinations."""
+    if cls._missing_.__func__ is enum.Enum._missing_.__func__:  # type: ignore[attr-defined]  # a class method
+        return
+    schema["examples"] = schema.pop("enum")
+    if issubclass(cls, enum.Flag):
+        schema["type"] = "integer"
+
+
 def _with_pydantic(kind: Any, placeholder: Placeholder) -> Generated:
-    class Generator(GenerateJsonSchema):
+    class Generator(_Generator):
         def is_instance_schema(self, schema: Any) -> Schema:
             if issubclass(schema["cls"], msgspec.Struct):
                 return placeholder(schema["cls"])
             return super().is_instance_schema(schema)
-
-        def handle_invalid_for_json_schema(self, schema: Any, error_info: str) -> Schema:
-            return {}  # only the application's own code knows this value's form
 
     roots, shared = TypeAdapter.json_schemas(
         [("payload", "serialization", TypeAdapter(kind))],
@@ -65,7 +112,7 @@ def _with_pydantic(kind: Any, placeholder: Placeholder) -> Generated:
 
 
 def _with_msgspec(kind: Any, placeholder: Placeholder) -> Generated:
-    classes: list[Any] = [part for part in type_parts(kind) if hasattr(part, "fields")]
+    classes: list[Any] = [part for part in type_parts(kind) if _has_definition(part)]
     # Passing the nested classes too reveals the name of each one's definition.
     kinds = [kind, *(info.cls for info in classes)]
     with _hiding_pydantic_defaults(kinds):
@@ -76,10 +123,16 @@ def _with_msgspec(kind: Any, placeholder: Placeholder) -> Generated:
         name = reference["$ref"]
         if is_pydantic(get_origin(info.cls) or info.cls):  # msgspec would ignore its aliases and serializers
             definitions[name] = placeholder(info.cls)
+        elif isinstance(info, types.EnumType):
+            _allow_other_members(info.cls, definitions[name])
         elif properties := definitions[name].get("properties"):
             for field in info.fields:
                 _add_time_formats(field.type, properties[field.encode_name])
     return Generated(root, definitions)
+
+
+def _has_definition(info: object) -> bool:
+    return hasattr(info, "fields") or isinstance(info, types.EnumType)
 
 
 @contextmanager

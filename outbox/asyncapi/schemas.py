@@ -6,10 +6,11 @@ changes no other part of the document.
 
 from __future__ import annotations
 
-import math
+import json
 from collections.abc import Container
 from typing import Any
 
+from outbox.asyncapi.constraints import relax
 from outbox.asyncapi.generators import Generated, Schema, generate
 
 #: The keyword of a placeholder. Its value is an index of `_Converter._nested_classes`.
@@ -91,13 +92,16 @@ class _Converter:
                 converted |= self._convert(nested.root, nested)
             elif keyword == "$ref":
                 converted |= self._refer(value, source)
+            elif keyword == "propertyNames" and not _describes_text(value, source):
+                continue  # JSON has every key as a string
             elif keyword in _SUBSCHEMAS:
                 converted[keyword] = self._convert_all(value, source)
             elif keyword in _NAMED_SUBSCHEMAS:
                 converted[keyword] = {name: self._convert_all(each, source) for name, each in value.items()}
-            else:
+            elif _is_finite(value):
                 converted[keyword] = value
-        _omit_unsuitable_default(converted)
+        relax(converted)
+        _omit_unstable_default(converted)
         _rewrite_as_draft_7(converted)
         return converted
 
@@ -123,12 +127,26 @@ class _Converter:
         return {"$ref": self._references[source, name]}
 
 
-def _omit_unsuitable_default(schema: Schema) -> None:
-    """Omit a default that JSON lacks, or that may be or contain a set, whose order depends on the hash seed."""
+def _describes_text(schema: Schema, source: Generated) -> bool:
+    schema = source.definitions.get(schema.get("$ref", ""), schema)
+    if "anyOf" in schema:
+        return all(_describes_text(option, source) for option in schema["anyOf"])
+    return schema.get("type", "string") == "string" and all(isinstance(value, str) for value in schema.get("enum", ()))
+
+
+def _is_finite(value: Any) -> bool:
+    """Return False if a value is or contains Infinity or NaN, which JSON lacks."""
+    try:
+        json.dumps(value, allow_nan=False)
+    except ValueError:
+        return False
+    return True
+
+
+def _omit_unstable_default(schema: Schema) -> None:
+    """Omit a default that may be or contain a set, whose order depends on the hash seed."""
     default = schema.get("default")
-    is_infinite_or_nan = isinstance(default, float) and not math.isfinite(default)
-    has_items = isinstance(default, list | tuple | dict) and len(default) > 0
-    if is_infinite_or_nan or has_items:
+    if isinstance(default, list | tuple | dict) and len(default) > 0:
         del schema["default"]
 
 
@@ -137,6 +155,13 @@ def _rewrite_as_draft_7(schema: Schema) -> None:
         if "items" in schema:
             schema["additionalItems"] = schema.pop("items")
         schema["items"] = schema.pop("prefixItems")
+    for keyword in schema.keys() & {"enum", "required"}:  # aliases repeat a value
+        schema[keyword] = list({json.dumps(value): value for value in schema[keyword]}.values())
+    if schema.get("enum") == []:
+        del schema["enum"]
+        schema["not"] = {}
+    if "$ref" in schema.get("properties", ()):  # a parser would take the field for a reference
+        schema.setdefault("patternProperties", {})[r"^\$ref$"] = schema["properties"].pop("$ref")
     # The libraries write OpenAPI's discriminator. AsyncAPI's own requires each tag to be the name of a schema.
     if isinstance(schema.get("discriminator"), dict):
         del schema["discriminator"]

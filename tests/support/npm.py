@@ -10,7 +10,7 @@ import pytest
 
 
 def install(package_with_version: str, directory: Path) -> Path:
-    """Install a package such as ``@asyncapi/specs@6.11.1`` in `directory`, and return its ``node_modules``.
+    """Install a package such as ``@asyncapi/parser@3.6.6`` in `directory`, and return its ``node_modules``.
 
     The registry is the one that npm is configured with. Skips the test if npm is not installed.
     """

@@ -10,14 +10,15 @@ import sys
 from functools import cache
 from pathlib import Path
 from types import ModuleType
-from typing import Any
+from typing import Annotated, Any
 
+import pydantic
 import pytest
 
 from consumer import Consumer
 from outbox import EventType, SettingsError
 from outbox.asyncapi.document import build_document
-from tests.outbox.asyncapi import sample
+from tests.outbox.asyncapi import field_types, sample
 from tests.support import npm
 from tests.support.django_project import DjangoProject
 from tests.support.paths import ROOT
@@ -51,6 +52,48 @@ def test_schemas_accept_encoded_payloads_and_reject_altered_ones() -> None:
         text = sample.DECLARATIONS[type](value).data.decode()
         assert validator.is_valid(json.loads(text)), type
         assert not validator.is_valid(json.loads(text.replace(old, new))), type
+
+
+@pytest.mark.parametrize("field", field_types.FIELDS)
+def test_event_is_valid_by_its_schema(field: str) -> None:
+    from jsonschema import Draft7Validator
+
+    cases = list(field_types.declared(field))
+    assert cases
+    for declaration, data in cases:
+        printed = json.loads(json.dumps(build_document({"a": module(DECLARED=declaration)}), allow_nan=False))
+        schema = printed["channels"]["fields"]["messages"][declaration.type]["payload"]
+        Draft7Validator.check_schema(schema)
+        Draft7Validator(printed).evolve(schema=schema).validate(json.loads(data))
+
+
+@pytest.mark.parametrize(
+    ("kind", "invalid"),
+    [
+        (field_types.Tier, 2),
+        (field_types.Day, "MONDAY"),
+        (dict[field_types.Color, int], {"blue": 1}),
+        (dict[field_types.Tier, int], {"1": "a"}),
+        (Annotated[str, pydantic.Field(pattern=r"^[a-z_-]{2,3}(?:\.x|y)$")], "a"),
+        (Annotated[int, pydantic.Field(multiple_of=5)], 7),
+        (Path, 1),
+        (field_types.Link, {"$ref": 1}),
+    ],
+)
+def test_schema_keeps_the_constraints_that_hold(kind: Any, invalid: Any) -> None:
+    from jsonschema import Draft7Validator
+
+    printed = build_document({"a": module(DECLARED=EventType("t", "e", field_types.CLASSES["model"](kind)))})
+    schema = printed["channels"]["t"]["messages"]["e"]["payload"]
+    assert not Draft7Validator(printed).evolve(schema=schema).is_valid({"value": invalid})
+
+
+def test_components_list_each_declaration_under_a_valid_key() -> None:
+    declarations = module(A=EventType("a/b", "c d", int), B=EventType("a/b", "c:d", int))
+    assert build_document({"a": declarations})["components"]["messages"] == {
+        "a_b.c_d": {"$ref": "#/channels/a~1b/messages/c%20d"},
+        "a_b.c_d_2": {"$ref": "#/channels/a~1b/messages/c:d"},
+    }
 
 
 def test_message_has_the_docstring_and_the_formats_of_its_payload() -> None:
@@ -98,13 +141,21 @@ def test_lazy_objects_are_not_evaluated() -> None:
     build_document({"a": module(lazy=Lazy(), PLACED=sample.PLACED)})
 
 
-@pytest.mark.extended
-def test_document_matches_the_published_schema(tmp_path: Path) -> None:
-    from jsonschema import Draft7Validator
+_PARSE = """
+new (require("@asyncapi/parser").Parser)().parse(require("fs").readFileSync(0, "utf8")).then(result => {
+    const problems = result.diagnostics.filter(each => each.severity < 2).map(each => `${each.path}: ${each.message}`)
+    console.log(JSON.stringify([problems, result.document?.components().messages().length]))
+})
+"""
 
-    schemas = npm.install("@asyncapi/specs@6.11.1", tmp_path) / "@asyncapi/specs/schemas"
-    schema = json.loads((schemas / f"{document()['asyncapi']}-without-$id.json").read_text())
-    Draft7Validator(schema).validate(document())
+
+@pytest.mark.extended
+def test_document_is_valid_by_the_official_parser(tmp_path: Path) -> None:
+    fields = {each.type: each for field in field_types.FIELDS for each, _ in field_types.declared(field)}
+    printed = build_document({"sample": sample, "fields": module(**fields)})
+    npm.install("@asyncapi/parser@3.6.6", tmp_path)
+    output = subprocess.check_output(["node", "-e", _PARSE], input=json.dumps(printed), cwd=tmp_path, text=True)
+    assert json.loads(output) == [[], len(printed["components"]["messages"])]
 
 
 def run(directory: Path, *modules: str, hash_seed: int = 0) -> subprocess.CompletedProcess[str]:
