@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 import re
+import reprlib
 import uuid
 from collections.abc import Mapping
 from datetime import UTC, datetime, timedelta
 from decimal import Decimal
 from typing import Any, Final, Literal
 
-from outbox.errors import InvalidEvent
+from outbox.errors import InvalidEvent, InvalidKey
 
 JSON: Final = "application/json"
 MAX_NAME: Final = 200  #: characters in a topic, type, key or source
@@ -17,6 +18,8 @@ MAX_HEADERS: Final = 32
 MAX_HEADER_BYTES: Final = 1024
 DEFAULT_MAX_PAYLOAD_BYTES: Final = 1_048_576
 MAX_VERSION: Final = 2**63 - 1
+#: 4,000 digits. Converting an integer to text takes quadratic time, and Python refuses it above 4,300 digits.
+_MAX_INTEGER_BITS: Final = 13_288
 
 #: One pattern for names that become part of a Redis key: no braces (hash tags), colons (lanes), spaces or controls.
 TOPIC_PATTERN: Final = r"[A-Za-z0-9][A-Za-z0-9._/-]{0,199}"
@@ -98,17 +101,38 @@ def is_json(content_type: str) -> bool:
     return base == JSON or base.endswith("+json")
 
 
+class _ShortRepr(reprlib.Repr):
+    """Reads only as much of a value as it shows."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.maxlevel = 2
+        self.maxstring = 80
+        self.maxother = 80
+
+    def repr_int(self, x: int, level: int) -> str:
+        if x.bit_length() > _MAX_INTEGER_BITS:
+            return "<an integer of more than 4,000 digits>"
+        return super().repr_int(x, level)
+
+
 def short_repr(value: object) -> str:
-    text = repr(value)
+    text = _ShortRepr().repr(value)
     return text if len(text) <= 80 else text[:77] + "..."
 
 
-def key_text(key: Any) -> Any:
-    """Return an integer or UUID key in its canonical text form, and any other value unchanged."""
+def key_text(key: Any, field: str = "key", error: type[InvalidEvent | InvalidKey] = InvalidEvent) -> Any:
+    """Return an integer or UUID key in its canonical text form, and any other value unchanged.
+
+    Raises:
+        error: The key is an integer that is far too long for any field.
+    """
     if type(key) is str or isinstance(key, uuid.UUID):
         return str(key)
     if isinstance(key, int) and not isinstance(key, bool):
-        return str(Decimal(key))  # str() would use an enum's name, and raises above 4,300 digits
+        if key.bit_length() > _MAX_INTEGER_BITS:
+            raise error(field, "is too long: it has more than 4,000 digits")
+        return str(Decimal(key))  # str() would use an enum's name
     return key
 
 
@@ -185,15 +209,15 @@ def check_header(field: str, name: str, value: str) -> None:
         raise InvalidEvent(f"{field}.{name}", "is reserved for an event attribute")
     if not isinstance(value, str):
         raise InvalidEvent(f"{field}.{name}", f"must be a string, got {type(value).__name__}")
+    if len(value) > MAX_HEADER_BYTES or len(value.encode(errors="replace")) > MAX_HEADER_BYTES:
+        raise InvalidEvent(f"{field}.{name}", f"must be at most {MAX_HEADER_BYTES} bytes")
     if _CONTROL.search(value):
         raise InvalidEvent(f"{field}.{name}", "must not contain control characters or lone surrogates")
-    if len(value.encode()) > MAX_HEADER_BYTES:
-        raise InvalidEvent(f"{field}.{name}", f"must be at most {MAX_HEADER_BYTES} bytes")
 
 
 def _header_name_rule(name: object) -> str:
     rule = f"names must match {HEADER_PATTERN} (CloudEvents), got {short_repr(name)}"
-    similar = re.sub(r"[^a-z0-9]", "", name.lower()) if isinstance(name, str) else ""
+    similar = re.sub(r"[^a-z0-9]", "", name[:MAX_NAME].lower()) if isinstance(name, str) else ""
     if _HEADER.fullmatch(similar) and similar not in RESERVED:
         return f"{rule}; use only lowercase letters and digits, as in {similar!r}"
     return rule
