@@ -110,7 +110,7 @@ async def first_time_async(
 def _arguments(scope: Any, key: Any) -> dict[str, Any]:
     if not isinstance(scope, str) or not CONSUMER_NAME.fullmatch(scope):
         raise InvalidKey("scope", f"must match {CONSUMER_NAME.pattern}, got {ascii(scope)[:80]}")
-    if not isinstance(key := key_text(key), str):
+    if not isinstance(key := key_text(key, error=InvalidKey), str):
         raise InvalidKey("key", f"must be a string, integer or UUID, got {type(key).__name__}: convert it explicitly")
     if not 1 <= len(key) <= MAX_KEY:
         raise InvalidKey("key", f"must have 1 to {MAX_KEY} characters, got {len(key)}")

@@ -52,7 +52,7 @@ def job_fields(
     for name in headers.keys() & {admission.UNIQUE, admission.EXPIRES}:
         raise InvalidEvent(f"headers.{name}", "is reserved; use the options unique and expires")
     if unique is not None:
-        check_text("unique", key := key_text(unique))
+        check_text("unique", key := key_text(unique, "unique"))
         headers[admission.UNIQUE] = key
     if expires is not None:
         headers[admission.EXPIRES] = rfc3339(_expiry(expires, check_run_at(fields.get("run_at"))))

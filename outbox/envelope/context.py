@@ -43,7 +43,7 @@ def bind(**values: str | int | uuid.UUID | None) -> AbstractContextManager[None]
     Raises:
         InvalidEvent: A name or a value is invalid.
     """
-    texts = {name: key_text(value) for name, value in values.items()}
+    texts = {name: key_text(value, f"context.{name}") for name, value in values.items()}
     for name, text in texts.items():
         if not isinstance(text, str | None):
             raise InvalidEvent(f"context.{name}", f"must be a string, integer, UUID or None, got {type(text).__name__}")
