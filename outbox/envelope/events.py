@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Any, Generic, cast, get_args
 
 import msgspec
 
+from outbox.envelope.lower_bound import refuse_unrecordable
 from outbox.envelope.payload import BYTES_TYPES, decode_json, encode_json
 from outbox.envelope.size import MAX_BYTES
 from outbox.envelope.validation import (
@@ -118,7 +119,7 @@ class Event(_Recordable):
             if type(self.version) is not int:
                 raise InvalidEvent("version", f"must be an integer, got {type(self.version).__name__}")
             if not 0 <= self.version <= MAX_VERSION:
-                raise InvalidEvent("version", f"must be between 0 and 2**63-1, got {self.version}")
+                raise InvalidEvent("version", f"must be between 0 and 2**63-1, got {short_repr(self.version)}")
         if not isinstance(self.id, uuid.UUID):
             raise InvalidEvent("id", f"must be a uuid.UUID, got {type(self.id).__name__}")
         if self.time is not None:
@@ -134,6 +135,7 @@ class Event(_Recordable):
         elif self.content_type is not None and not is_json(self.content_type):
             raise InvalidEvent("content_type", "must be a JSON media type unless the payload is bytes")
         else:
+            refuse_unrecordable(self.payload)
             data = encode_json(self.payload)
         object.__setattr__(self, "data", data)
 

@@ -93,7 +93,12 @@ class Budget:
 
 def is_large(value: Any) -> bool:
     """Return whether a value is worth measuring before it is encoded. The cost does not grow with its size."""
-    return _units_left(value, _FREE_UNITS) < 0
+    return exceeds(value, _FREE_UNITS)
+
+
+def exceeds(value: Any, units: int) -> bool:
+    """Return whether a value costs more than `units`, as defined at `UNIT`. Counting stops there."""
+    return _units_left(value, units) < 0
 
 
 def _units_left(value: Any, left: float) -> float:
