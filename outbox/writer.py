@@ -20,6 +20,7 @@ import psycopg
 from outbox.envelope import DEFAULT_MAX_PAYLOAD_BYTES, Event
 from outbox.envelope.context import with_context
 from outbox.envelope.events import mark_recorded
+from outbox.envelope.lower_bound import add_writer_limit
 from outbox.errors import InvalidEvent
 from outbox.inserts import DRIVERS, InsertRow, insert, insert_expression, insert_parameters
 from outbox.loggers import Logger
@@ -61,6 +62,7 @@ class Writer:
     def __init__(self, schema: str = "public", max_payload_bytes: int = DEFAULT_MAX_PAYLOAD_BYTES) -> None:
         self.schema = check_schema(schema)
         self.max_payload_bytes = max_payload_bytes
+        add_writer_limit(max_payload_bytes)
 
     def record(self, session: SyncCaller, *events: Event) -> None:
         """Record events and jobs in the transaction of `session`, in the given order, with one statement.

@@ -16,6 +16,7 @@ from consumer.handlers.arguments import Arguments
 from consumer.handlers.signatures import job_handler
 from consumer.handlers.validation import check_own_queue
 from outbox.envelope import DEFAULT_MAX_PAYLOAD_BYTES, Envelope, Job, Priority
+from outbox.envelope.lower_bound import refuse_unrecordable
 from outbox.envelope.validation import check_headers
 from outbox.errors import InvalidEvent, SettingsError
 
@@ -154,6 +155,7 @@ class Task(Generic[P, R]):
         """
         if "unique" in self._options:
             raise InvalidEvent("unique", "cannot be part of a Job; use enqueue, enqueue_async or delay")
+        refuse_unrecordable([args, kwargs])
         return self.arguments.job(self._by_name(args, kwargs), max_bytes=None, **self._fields())
 
     def _job(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Job:

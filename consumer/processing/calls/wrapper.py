@@ -22,6 +22,7 @@ from consumer.processing.failures.errors import brief
 from consumer.processing.outcomes import NO_RESULT, JobResult
 from outbox.envelope import Event, encode_json
 from outbox.envelope.events import is_recorded
+from outbox.envelope.lower_bound import is_oversized
 from outbox.errors import HandlerMisuse, SettingsError
 
 _MAX_RESULT_BYTES = 64 << 10
@@ -117,6 +118,8 @@ def unrecorded_type(returned: object) -> str | None:
 def _encode_result(result: object) -> JobResult:
     """Encode a job's result. A result that cannot be stored does not fail the job, whose work is done."""
     try:
+        if is_oversized(result, _MAX_RESULT_BYTES):
+            return JobResult(note=f"the result was not stored: it has more than {_MAX_RESULT_BYTES:,} bytes of JSON")
         encoded = encode_json(result, "result")
     except Exception as error:
         return JobResult(note=f"the result was not stored: {brief(error)}")
