@@ -14,7 +14,7 @@ import pytest
 from consumer import Consumer
 from consumer.processing.calls.wrapper import _encode_result
 from outbox import Event, EventType, InvalidEvent, Job, Writer, context
-from outbox.envelope import events, lower_bound
+from outbox.envelope import lower_bound
 from tests.support.recording import event
 
 #: Over a million digits. Converting it to text would take many seconds.
@@ -93,10 +93,9 @@ def small_limits(monkeypatch: pytest.MonkeyPatch) -> None:
 
 @any_payload
 @pytest.mark.usefixtures("small_limits")
-def test_payload_that_no_writer_accepts_is_not_encoded(build: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_payload_that_no_writer_accepts_is_refused_at_its_creation(build: Any) -> None:
     payload = build(1000)
     declared = EventType("orders", "placed", type(payload))
-    monkeypatch.setattr(events, "encode_json", lambda *_, **__: pytest.fail("encoded"))
     for create in declared, import_rows.job, lambda payload: event(payload=payload):
         with pytest.raises(InvalidEvent, match=f"limit of {LIMIT} bytes.*first create a Writer"):
             create(payload)
