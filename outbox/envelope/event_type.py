@@ -11,6 +11,7 @@ from datetime import datetime
 from typing import Any, Generic, overload
 
 from outbox.envelope.events import Event, explaining_job_fields, uuid7
+from outbox.envelope.lower_bound import refuse_unrecordable
 from outbox.envelope.payload_types import decoder_of, is_record
 from outbox.envelope.validation import JSON, check_text, check_topic, is_queue
 from outbox.errors import InvalidEvent, PayloadMismatch, SettingsError
@@ -77,6 +78,7 @@ class EventType(Generic[T]):
             InvalidEvent: A field is invalid, a consumer could not decode the payload, or the payload has another class
                 than the declared one. The error names the field.
         """
+        refuse_unrecordable(payload)
         event = Event(
             topic=self.topic,
             type=self.type,
