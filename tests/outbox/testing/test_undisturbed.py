@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from unittest.mock import Mock
 
@@ -18,6 +18,7 @@ from outbox.postgres import connections
 from outbox.store import Store
 from outbox.testing import CapturedEvents, capture
 from tests.outbox.testing.test_table_events import PRODUCTS, insert, keys
+from tests.support.bouncer import Bouncer
 from tests.support.drivers import opened
 from tests.support.recording import event
 from tests.support.waiting import eventually
@@ -167,6 +168,14 @@ def test_reads_share_a_connection(url: str, other: psycopg.Connection, monkeypat
             other.execute(insert(f"row {number}"))
             assert events[number].key == f"row {number}"
     assert connect.call_count < 10  # two, unless the machine stalls
+
+
+def test_session_of_a_pooler_keeps_its_settings(url: str, own_bouncer: Callable[..., Bouncer]) -> None:
+    pooled = own_bouncer(url, pool_size=1).through(url)
+    with capture(pooled) as events, psycopg.connect(pooled, autocommit=True) as connection:
+        connection.execute(insert("row"))
+        assert keys(events) == ["row"]
+        assert connection.execute("SHOW idle_session_timeout").fetchone() == ("0",)
 
 
 def test_read_after_the_idle_connection_has_ended(url: str, other: psycopg.Connection) -> None:
