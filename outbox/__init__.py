@@ -7,8 +7,8 @@ through `extension`.
 `errors`, `defaults`, `settings`, `telemetry`, `postgres`, `retry`, `scheduler`, `loggers`, `clock`, `posix`, `text`,
 `table_names` and `test_runners` are shared with the consumer.
 
-Applications also use `jobs`, `migrate`, `tables` and `testing`. `context`, `logs` and `schema` re-export public names.
-`embedded` has the servers for development and tests.
+Applications also use `jobs`, `middleware`, `migrate`, `tables` and `testing`. `context`, `logs` and `schema` re-export
+public names. `embedded` has the servers for development and tests.
 """
 
 from __future__ import annotations

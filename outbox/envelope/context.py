@@ -9,25 +9,42 @@ from __future__ import annotations
 import copy
 import uuid
 import warnings
-from collections.abc import Mapping
+from collections.abc import Awaitable, Callable, Mapping
 from contextlib import AbstractContextManager, suppress
 from contextvars import ContextVar, Token
-from types import MappingProxyType
-from typing import Final, TypeVar, overload
+from typing import Final, NamedTuple, TypeVar, overload
 
 from outbox.envelope.events import Event
 from outbox.envelope.validation import JOB_HEADERS, MAX_HEADERS, check_header, key_text
 from outbox.errors import InvalidEvent, SettingsError
 
 CONTEXT_HEADER: Final = "outboxcontext"
+REQUEST_ID: Final = "correlationid"
 #: Headers that describe one event. Passing them on would delay, expire or deduplicate other work, or misplace a span.
 _RESERVED: Final = frozenset([CONTEXT_HEADER, *JOB_HEADERS, "taskunique", "taskexpires", "traceparent", "tracestate"])
 
 _E = TypeVar("_E", bound=Event)
 _T = TypeVar("_T")
 
-#: Threads and tasks share a mapping, so it is replaced and never changed.
-_current: ContextVar[Mapping[str, str]] = ContextVar("outbox_context", default=MappingProxyType({}))
+
+class _State(NamedTuple):
+    #: The values of the web request, or None outside one. All its threads and tasks share this dictionary, so that a
+    #: value which one of them binds reaches the others.
+    request: dict[str, str] | None
+    #: The values of the enclosing blocks, which override the request's. It is replaced and never changed.
+    blocks: Mapping[str, str | None]
+
+
+_EMPTY: Final = _State(None, {})
+_state: ContextVar[_State] = ContextVar("outbox_context", default=_EMPTY)
+
+
+def current_context() -> dict[str, str]:
+    """Return the values that are bound here."""
+    request, blocks = _state.get()
+    if request:
+        blocks = {**request, **blocks}
+    return {name: value for name, value in blocks.items() if value is not None}
 
 
 def bind(**values: str | int | uuid.UUID | None) -> AbstractContextManager[None]:
@@ -43,12 +60,44 @@ def bind(**values: str | int | uuid.UUID | None) -> AbstractContextManager[None]
     Raises:
         InvalidEvent: A name or a value is invalid.
     """
-    texts = {name: key_text(value) for name, value in values.items()}
-    for name, text in texts.items():
-        if not isinstance(text, str | None):
-            raise InvalidEvent(f"context.{name}", f"must be a string, integer, UUID or None, got {type(text).__name__}")
-        _check(name, "" if text is None else text)
-    return _Binding(texts)
+    return _Binding(_texts(values))
+
+
+def bind_request(**values: str | int | uuid.UUID | None) -> None:
+    """Bind values until the current web request ends, which includes its streamed response.
+
+    Call it where the request is authenticated: in a dependency, a hook, a middleware or a view. All threads and tasks
+    that have the request's context see the values.
+
+    Args:
+        values: As for `bind`. None binds nothing, as for an anonymous user's tenant.
+
+    Raises:
+        InvalidEvent: A name or a value is invalid.
+        SettingsError: The request did not pass through `outbox.middleware`, or it already has another value for one of
+            the names. Only `correlationid` can be replaced.
+    """
+    request = _state.get().request
+    for name, text in _texts(values).items():
+        if request is not None:
+            _add_to_request(request, name, text)
+        elif text != get(name):  # a test that calls a view directly can bind the same value around it
+            raise SettingsError(
+                "context.bind_request was called outside a request. Add the middleware of outbox.middleware to the "
+                "application, or write: with context.bind(…):"
+            )
+
+
+def _add_to_request(request: dict[str, str], name: str, text: str | None) -> None:
+    if text is not None:
+        request.setdefault(name, text)
+    if name == REQUEST_ID:
+        request[name] = text or request[name]
+    elif request.get(name) != text:
+        # The change would also reach the tasks and threads that were started for the earlier value.
+        raise SettingsError(
+            f"this request already has another value for {name}. To change it for a block, write: with context.bind(…):"
+        )
 
 
 @overload
@@ -60,16 +109,25 @@ def get(name: str, default: _T) -> str | _T: ...
 
 
 def get(name: str, default: object = None) -> object:
-    """Return a value of the enclosing `bind`, or of the event that is being handled. Return `default` if there is none.
+    """Return a value of the enclosing `bind`, the request or the event that is being handled, or else `default`.
 
     Raises:
         InvalidEvent: `bind` would refuse this name, so it can never have a value.
     """
-    values = _current.get()
+    values = current_context()
     if name in values:
         return values[name]
     _check(name, "")
     return default
+
+
+def _texts(values: Mapping[str, str | int | uuid.UUID | None]) -> dict[str, str | None]:
+    texts = {name: key_text(value) for name, value in values.items()}
+    for name, text in texts.items():
+        if not isinstance(text, str | None):
+            raise InvalidEvent(f"context.{name}", f"must be a string, integer, UUID or None, got {type(text).__name__}")
+        _check(name, "" if text is None else text)
+    return texts
 
 
 def _check(name: str, value: str) -> None:
@@ -83,22 +141,22 @@ class _Binding:
 
     def __init__(self, values: Mapping[str, str | None]) -> None:
         self._values = values
-        self._token: Token[Mapping[str, str]] | None = None
+        self._token: Token[_State] | None = None
 
     def __enter__(self) -> None:
         if self._token is not None:
             raise SettingsError("the result of context.bind serves one block; call bind again for each")
-        merged = {**_current.get(), **self._values}
-        self._token = _current.set({name: value for name, value in merged.items() if value is not None})
+        request, blocks = _state.get()
+        self._token = _state.set(_State(request, {**blocks, **self._values}))
 
     def __exit__(self, *_: object) -> None:
         assert self._token is not None
         try:
-            _current.reset(self._token)
+            _state.reset(self._token)
         except ValueError:
             raise SettingsError(
                 "context.bind ended in another thread or task than it began in, so its values may have been missing. "
-                "In FastAPI, bind in a middleware or an async dependency, not in a synchronous dependency"
+                "In a synchronous FastAPI dependency, call context.bind_request instead"
             ) from None
 
     def __del__(self) -> None:
@@ -113,10 +171,47 @@ class RestoredContext:
         self._values = context_of(headers)
 
     def __enter__(self) -> None:
-        self._token = _current.set(self._values)
+        self._token = _state.set(_State(None, self._values))
 
     def __exit__(self, *_: object) -> None:
-        _current.reset(self._token)
+        _state.reset(self._token)
+
+
+class SeparateContext:
+    """A context that is current only during the calls that are made through it, and keeps its state between them.
+
+    A server runs a request in steps, which can alternate with those of other requests. Unlike `contextvars.Context`,
+    this class leaves other libraries' variables alone.
+    """
+
+    def __init__(self, state: _State) -> None:
+        self._state = state
+
+    @classmethod
+    def of_request(cls, values: Mapping[str, str]) -> SeparateContext:
+        """Return a context that has only these values, and accepts `bind_request`."""
+        return cls(_State(dict(values), {}))
+
+    @classmethod
+    def of_caller(cls) -> SeparateContext:
+        """Return the current context, so that code within another one can call back into it."""
+        return cls(_state.get())
+
+    def run(self, function: Callable[..., _T], *arguments: object) -> _T:
+        token = _state.set(self._state)
+        try:
+            return function(*arguments)
+        finally:
+            self._state = _state.get()  # a generator can yield inside a block
+            _state.reset(token)
+
+    async def run_async(self, function: Callable[..., Awaitable[_T]], *arguments: object) -> _T:
+        token = _state.set(self._state)
+        try:
+            return await function(*arguments)
+        finally:
+            self._state = _state.get()
+            _state.reset(token)
 
 
 def context_of(headers: Mapping[str, str]) -> dict[str, str]:
@@ -136,7 +231,7 @@ def with_context(event: _E) -> _E:
     Raises:
         InvalidEvent: The event would have too many headers.
     """
-    values = _current.get()
+    values = current_context()
     if not values:
         return event
     names = sorted({*values, *_listed(event.headers)})

@@ -136,15 +136,12 @@ def current_user(authorization: Annotated[str | None, Header()] = None) -> User:
 FASTAPI_ROUTE = 'app.post("/tenant-orders", status_code=201, dependencies=[Depends(bind_tenant)])(place_order)\n'
 
 FLASK_AUTHENTICATION = """
-from flask import g, request
+from types import SimpleNamespace
 
 
-def authenticate():
+def current_user():
     if "Authorization" in request.headers:
-        g.tenant = request.headers["Authorization"]
-
-
-app.before_request_funcs[None].insert(0, authenticate)
+        return SimpleNamespace(tenant_id=request.headers["Authorization"])
 """
 
 DJANGO_SITE = """
@@ -243,9 +240,10 @@ def fastapi_site(site: Site) -> Iterator[str]:
 
 @contextmanager
 def flask_site(site: Site) -> Iterator[str]:
+    page = "docs/how-to/flask.md"
     write_guide("flask", site.folder)
-    append(site.folder / "shop.py", shown("docs/how-to/flask.md", "middleware"), PROBES)
-    append(site.folder / "wsgi.py", "from shop import db, probe, probe_tasks\n", FLASK_AUTHENTICATION)
+    append(site.folder / "shop.py", FLASK_AUTHENTICATION, shown(page, "tenant"), PROBES)
+    append(site.folder / "wsgi.py", "from shop import db, probe, probe_tasks\n", shown(page, "middleware"))
     site.run("python -c 'from wsgi import app, db; app.app_context().push(); db.create_all()'")
     with site.serve(site.waitress("wsgi:app"), "consumer run wsgi:probe wsgi:probe_tasks --relay"):
         yield "/orders"

@@ -98,6 +98,17 @@ class User(BaseModel):
 def current_user() -> User:
     return User(tenant_id=1)
 """
+FLASK_APP = """
+app = create_app("postgresql://")
+
+
+class User:
+    tenant_id: int
+
+
+def current_user() -> User | None:
+    return None
+"""
 SESSIONS = "from handlers_page import SessionLocal\n"
 
 
@@ -115,7 +126,7 @@ def guide_files() -> dict[str, str]:
     """Return the guides' code as the modules of one project."""
     fastapi = files("docs/how-to/fastapi.md")
     fastapi["main.py"] += snippets("fastapi", "middleware") + USER + snippets("fastapi", "tenant")
-    flask = files("docs/how-to/flask.md")["shop.py"] + snippets("flask", "middleware")
+    flask = files("docs/how-to/flask.md")["shop.py"] + FLASK_APP + snippets("flask", "middleware", "tenant")
     project = {
         "handlers_page.py": snippets("handlers", "example"),
         "context_page.py": snippets("context", "example", "around"),

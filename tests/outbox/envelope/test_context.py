@@ -62,7 +62,7 @@ def test_binding_serves_one_block_in_one_context():
     contextvars.copy_context().run(binding.__enter__)  # as FastAPI runs a synchronous dependency
     with pytest.raises(SettingsError, match="one block"):
         binding.__enter__()
-    with pytest.raises(SettingsError, match="async dependency"):
+    with pytest.raises(SettingsError, match="bind_request"):
         contextvars.copy_context().run(binding.__exit__, None, None, None)
 
 
