@@ -35,7 +35,7 @@ class Request(NamedTuple):
 
 
 def mixed_requests():
-    """Return each connection's requests. An anonymous one follows every route of either tenant, and would show a leak."""
+    """Return each connection's requests. An anonymous one, which would show a leak, follows each of a tenant's."""
     generator = random.Random(0)
     for connection in range(CONNECTIONS):
         visits = [(route, tenant) for route in ROUTES for tenant in ("acme", "globex")]
@@ -53,7 +53,9 @@ def send(port, requests):
             headers = {"X-Request-ID": f"request-{number}"}
             if tenant:
                 headers["Authorization"] = tenant
-            connection.request("POST", f"/{route}/{number}", LARGE_BODY if route in ("upload", "fail") else b"", headers)
+            connection.request(
+                "POST", f"/{route}/{number}", LARGE_BODY if route in ("upload", "fail") else b"", headers
+            )
             response = connection.getresponse()
             if route == "broken-stream":
                 with pytest.raises(http.client.IncompleteRead):
