@@ -31,7 +31,7 @@ class Body:
     def __next__(self) -> bytes:
         if self._chunks is None:
             self._chunks = self._request.run(iter, self._body)
-        return self._request.run(next, self._chunks)
+        return self._request.run(self._chunks.__next__)
 
     def close(self) -> None:
         if hasattr(self._body, "close"):
@@ -51,7 +51,7 @@ class AsyncBody:
     async def __anext__(self) -> bytes:
         if self._chunks is None:
             raise StopAsyncIteration
-        return await self._request.run_async(anext, self._chunks)
+        return await self._request.run_async(self._chunks.__anext__)
 
     def close(self) -> None:
         """Release the generator, which Django does not close if the client disconnects.
