@@ -7,6 +7,8 @@ headers, so an application's other headers are not passed on.
 from __future__ import annotations
 
 import copy
+import gc
+import threading
 import uuid
 import warnings
 from collections.abc import Awaitable, Callable, Mapping
@@ -37,11 +39,33 @@ class _State(NamedTuple):
 
 _EMPTY: Final = _State(None, {})
 _state: ContextVar[_State] = ContextVar("outbox_context", default=_EMPTY)
+#: The context that a running garbage collection has interrupted, by thread.
+_interrupted: dict[int, _State] = {}
+
+
+def hide_from_finalizers() -> None:
+    """From now on, give an empty context to code that the garbage collector runs, which may be another request's."""
+    if _note_collection not in gc.callbacks:
+        gc.callbacks.append(_note_collection)
+
+
+def _note_collection(phase: str, _statistics: object) -> None:
+    """Setting `_state` here would be unsafe, because a collection can interrupt a change of any context variable."""
+    _interrupted.clear()
+    if phase == "start":
+        _interrupted[threading.get_ident()] = _state.get()
+
+
+def _visible_state() -> _State:
+    state = _state.get()
+    if _interrupted and _interrupted.get(threading.get_ident()) is state:
+        return _EMPTY
+    return state
 
 
 def current_context() -> dict[str, str]:
     """Return the values that are bound here."""
-    request, blocks = _state.get()
+    request, blocks = _visible_state()
     if request:
         blocks = {**request, **blocks}
     return {name: value for name, value in blocks.items() if value is not None}
@@ -77,7 +101,7 @@ def bind_request(**values: str | int | uuid.UUID | None) -> None:
         SettingsError: The request did not pass through `outbox.middleware`, or it already has another value for one of
             the names. Only `correlationid` can be replaced.
     """
-    request = _state.get().request
+    request = _visible_state().request
     for name, text in _texts(values).items():
         if request is not None:
             _add_to_request(request, name, text)
@@ -146,7 +170,7 @@ class _Binding:
     def __enter__(self) -> None:
         if self._token is not None:
             raise SettingsError("the result of context.bind serves one block; call bind again for each")
-        request, blocks = _state.get()
+        request, blocks = _visible_state()
         self._token = _state.set(_State(request, {**blocks, **self._values}))
 
     def __exit__(self, *_: object) -> None:

@@ -1,6 +1,7 @@
 """The three middlewares and `context.bind_request`, without a server."""
 
 import asyncio
+import gc
 import io
 import uuid
 from contextlib import asynccontextmanager
@@ -238,3 +239,32 @@ def test_mounted_applications_continue_the_request():
     client = TestClient(app)
     assert [client.get(path).json() for path in ("/asgi/", "/wsgi/")] == outer_values
     assert [values["tenant"] for values in outer_values] == ["acme", "acme"]
+
+
+def test_generator_that_is_collected_during_another_request_does_not_see_its_tenant():
+    """Starlette leaves a response's generator to the garbage collector if the client disconnects."""
+    seen = []
+
+    def export():
+        try:
+            yield b"row"
+        finally:
+            seen.append(context.get("tenant"))
+            with context.bind(tenant="acme"):
+                seen.append(current_context())
+
+    app = FastAPI()
+    app.add_middleware(ASGIMiddleware)
+
+    @app.get("/")
+    async def other_request():
+        context.bind_request(tenant="globex")
+        cycle = [export()]
+        next(cycle[0])
+        cycle.append(cycle)
+        del cycle
+        gc.collect()
+        return context.get("tenant")
+
+    assert TestClient(app).get("/").json() == "globex"
+    assert seen == [None, {"tenant": "acme"}]
