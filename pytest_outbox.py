@@ -144,19 +144,29 @@ def outbox_run(outbox_database_url: str, outbox_redis_url: str, outbox_key_prefi
         where: dict[str, Any] = {
             "database_url": outbox_database_url, "redis_url": outbox_redis_url, "key_prefix": outbox_key_prefix,
         }  # fmt: skip
-        with closing(Relay(RelaySettings(**where))) as relay:
+        with closing(Relay(RelaySettings(**where, **_schema_field("OUTBOX_SCHEMA")))) as relay:
             relay.run_once()
         ended: Counter[str] = Counter()
         for consumer in consumers:
             start = None if consumer.start == "latest" else consumer.start  # the test has recorded its events already
             with patch.multiple(consumer, schedules=[], start=start):
-                worker = Worker(consumer, ConsumerSettings(**where, block_seconds=0.01))
+                worker = Worker(
+                    consumer, ConsumerSettings(**where, **_schema_field("CONSUMER_SCHEMA"), block_seconds=0.01)
+                )
             with closing(worker), patch.object(consumer, "start", start):
                 while counts := worker.run_once():
                     ended.update({str(outcome): number for outcome, number in counts.items()})
         return ended
 
     return run
+
+
+def _schema_field(variable: str) -> dict[str, Any]:
+    """Return the schema that the application's calls use, if it is stated. Django's setting may state it."""
+    from outbox.settings.application import stated_schema
+
+    name = stated_schema(variable)
+    return {"schema_name": name} if name else {}
 
 
 def _warn_about_test_clock(url: str) -> None:
@@ -168,14 +178,15 @@ def _warn_about_test_clock(url: str) -> None:
     from consumer.ledger.admission import EXPIRES
     from outbox import clock
     from outbox.envelope.validation import RUN_AT
+    from outbox.settings.application import configured_schema
 
     system_seconds = psutil.boot_time() + clock.since_boot()
     now = datetime.now(UTC)
     if abs(now.timestamp() - system_seconds) < _CLOCK_ERROR_SECONDS:
         return
     query = sql.SQL(_CLOCK_DEPENDENT).format(
-        outbox=sql.Identifier(os.environ.get("OUTBOX_SCHEMA", "public")),
-        consumer=sql.Identifier(os.environ.get("CONSUMER_SCHEMA", "public")),
+        outbox=sql.Identifier(configured_schema("OUTBOX_SCHEMA")),
+        consumer=sql.Identifier(configured_schema("CONSUMER_SCHEMA")),
     )
     with psycopg.connect(url) as connection:
         affected = [text for (text,) in connection.execute(query, {"now": now, "run_at": RUN_AT, "expires": EXPIRES})]
@@ -230,10 +241,11 @@ def _outbox_template(outbox_postgres_url: str, outbox_prepare: Callable[[sqlalch
     from sqlalchemy.pool import NullPool
 
     from outbox.postgres import schema
+    from outbox.settings.application import configured_schema
 
     with new_database(outbox_postgres_url) as url:
-        schema.upgrade(url, "outbox", schema=os.environ.get("OUTBOX_SCHEMA", "public"))
-        schema.upgrade(url, "consumer", schema=os.environ.get("CONSUMER_SCHEMA", "public"))
+        schema.upgrade(url, "outbox", schema=configured_schema("OUTBOX_SCHEMA"))
+        schema.upgrade(url, "consumer", schema=configured_schema("CONSUMER_SCHEMA"))
         outbox_prepare(_engine(url, poolclass=NullPool))
         name = str(conninfo_to_dict(url)["dbname"])
         try:

@@ -29,7 +29,7 @@ from outbox.doctor import Finding, examine
 from outbox.doctor.preflight import startup_checks
 from outbox.errors import DatabaseUnavailable, OutboxError, SettingsError
 from outbox.loggers import Logger
-from outbox.postgres import connections
+from outbox.postgres import connections, search_path
 from outbox.postgres import schema as schemas
 from outbox.relay import Relay
 from outbox.relay.loop import is_retryable
@@ -279,6 +279,8 @@ def _check_schema(settings: ConsumerSettings | RelaySettings, branch: schemas.Br
     """Check the tables. The loops would retry a refused connection, and so hide a wrong password or host."""
     try:
         with connections.connect(settings.database_url.get_secret_value(), f"{branch} start", autocommit=True) as raw:
+            if not search_path.has_schema(settings):
+                search_path.refuse_ambiguous(search_path.current_schema(raw), branch)
             schemas.check_revision(raw, branch, settings.schema_name)
     except psycopg.OperationalError as error:
         raise DatabaseUnavailable(f"cannot connect to DATABASE_URL: {redact(one_line(error))}") from None

@@ -20,7 +20,7 @@ from outbox.envelope.validation import key_text
 from outbox.errors import InvalidKey
 from outbox.postgres import drivers
 from outbox.postgres.schema import MissingTablesTranslator
-from outbox.settings import check_schema
+from outbox.settings.application import stated_schema
 from outbox.test_runners.running_test import running_test
 from outbox.transport import CONSUMER_NAME
 
@@ -34,7 +34,7 @@ _NAMESPACE: Final = uuid.UUID("2ac2010a-9e97-4fa6-a7c6-27fbe93ad475")
 _CONTROL: Final = re.compile(r"[\x00-\x1f\x7f]")
 
 
-def first_time(session: SyncCaller, scope: str, key: str | int | uuid.UUID, *, schema: str = "public") -> bool:
+def first_time(session: SyncCaller, scope: str, key: str | int | uuid.UUID, *, schema: str | None = None) -> bool:
     """Return whether `key` is new: True in exactly one committed transaction.
 
     Call it first and, if it returns True, do the work in the same transaction. A concurrent call with the same key
@@ -53,19 +53,22 @@ def first_time(session: SyncCaller, scope: str, key: str | int | uuid.UUID, *, s
         scope: An independent namespace for keys, such as ``payment-webhooks``. Up to 100 letters, digits and ``._/-``.
         key: 1 to 1,000 characters, compared exactly, without Unicode normalization. An integer or UUID is the same key
             as its ``str()``.
-        schema: The ledger's schema (see `consumer migrate`).
+        schema: The ledger's schema. Defaults to ``CONSUMER_SCHEMA`` in Django's ``OUTBOX`` setting or the environment,
+            and to ``public`` if neither has it.
 
     Raises:
         InvalidKey: The scope or key is invalid. Nothing was sent to the database.
         NoTransaction: The connection is in autocommit mode. Nothing was sent to the database.
         SchemaError: The schema has no ledger. The message names the command to run.
-        SettingsError: `schema` is invalid, or the database is not PostgreSQL.
+        SettingsError: `schema` is invalid, the database is not PostgreSQL, or no schema is stated and ``search_path``
+            selects one other than ``public``.
     """
     arguments = _arguments(scope, key)
-    statement = ledger.insert_key(check_schema(schema))
+    schema = stated_schema("CONSUMER_SCHEMA", schema)
+    statement = ledger.insert_key(schema)
     connection = drivers.connection_of(session, "first_time")
     if not drivers.is_postgresql(connection):
-        scoped_key = (schema, *arguments.values())
+        scoped_key = (schema or "public", *arguments.values())
         for interceptor in drivers.interceptors[::-1]:
             if (is_new := interceptor.claim(session, connection, scoped_key)) is not None:
                 return is_new
@@ -88,7 +91,7 @@ def first_time(session: SyncCaller, scope: str, key: str | int | uuid.UUID, *, s
 
 
 async def first_time_async(
-    session: AsyncCaller, scope: str, key: str | int | uuid.UUID, *, schema: str = "public"
+    session: AsyncCaller, scope: str, key: str | int | uuid.UUID, *, schema: str | None = None
 ) -> bool:
     """`first_time` for a SQLAlchemy AsyncSession or AsyncConnection, or an async psycopg 3 or asyncpg connection."""
     if not drivers.is_async_driver(session):
@@ -97,7 +100,8 @@ async def first_time_async(
         )
     connection: Any = session
     arguments = _arguments(scope, key)
-    statement = ledger.insert_key(check_schema(schema))
+    schema = stated_schema("CONSUMER_SCHEMA", schema)
+    statement = ledger.insert_key(schema)
     drivers.refuse_async_autocommit(connection)
     with MissingTablesTranslator("consumer", schema):
         if isinstance(connection, psycopg.AsyncConnection):

@@ -7,14 +7,18 @@ from functools import lru_cache
 from sqlalchemy import MetaData
 
 from outbox.postgres.schema_files import read_metadata
-from outbox.settings import check_schema
+from outbox.settings.application import configured_schema
+
+_read_metadata = lru_cache(maxsize=256)(read_metadata)
 
 
-@lru_cache(maxsize=256)
-def metadata(schema: str = "public") -> MetaData:
+def metadata(schema: str | None = None) -> MetaData:
     """Return the consumer's tables in `schema`. For Alembic autogenerate, see `outbox.schema.include_object`.
+
+    Args:
+        schema: Defaults to ``CONSUMER_SCHEMA``, else ``public``.
 
     Raises:
         SettingsError: `schema` is invalid.
     """
-    return read_metadata("consumer", check_schema(schema))
+    return _read_metadata("consumer", configured_schema("CONSUMER_SCHEMA", schema))

@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING, Any, LiteralString
 from psycopg import sql
 from psycopg.types.json import Jsonb
 
+from outbox.postgres import search_path
 from outbox.postgres.schema import COLUMNS
 
 if TYPE_CHECKING:
@@ -23,6 +24,7 @@ if TYPE_CHECKING:
 #: An event's values, in the order of `COLUMNS`.
 InsertRow = tuple[Any, ...]
 _EVENT_ID = COLUMNS.index("event_id")
+_TYPE = COLUMNS.index("type")
 _HEADERS = COLUMNS.index("headers")
 
 #: The drivers that `insert` supports, by their names in SQLAlchemy.
@@ -31,25 +33,30 @@ _CASTS = {"event_id": "::text::uuid", "headers": "::text::jsonb"}
 
 
 @lru_cache(maxsize=256)
-def insert(schema: str, events: int, driver: str = "psycopg") -> LiteralString:
+def insert(schema: str | None, events: int, driver: str = "psycopg") -> LiteralString:
     """Return the INSERT for `events` rows of `COLUMNS`, with the placeholders of psycopg, psycopg2 or asyncpg.
 
     Cached, because composing it takes as long as a round trip.
+
+    Args:
+        schema: None if it is not stated. The INSERT then uses ``public``, and fails if the search path is ambiguous.
     """
     rows = [_placeholders(index, driver) for index in range(events)]
+    if schema is None:
+        rows[0][_TYPE] = search_path.guarded(rows[0][_TYPE])
     statement = sql.SQL("INSERT INTO {} ({}) VALUES {}").format(
-        sql.Identifier(schema, "outbox"),
+        sql.Identifier(schema or "public", "outbox"),
         sql.SQL(", ").join(map(sql.Identifier, COLUMNS)),
-        sql.SQL(", ".join(f"({row})" for row in rows)),
+        sql.SQL(", ".join(f"({', '.join(row)})" for row in rows)),
     )
     return statement.as_string(None)
 
 
-def _placeholders(row_index: int, driver: str) -> str:
+def _placeholders(row_index: int, driver: str) -> list[str]:
     if driver != "asyncpg":
-        return ", ".join(["%s"] * len(COLUMNS))
+        return ["%s"] * len(COLUMNS)
     first = row_index * len(COLUMNS) + 1
-    return ", ".join(f"${number}{_CASTS.get(column, '')}" for number, column in enumerate(COLUMNS, first))
+    return [f"${number}{_CASTS.get(column, '')}" for number, column in enumerate(COLUMNS, first)]
 
 
 def insert_parameters(rows: Sequence[InsertRow], driver: str = "psycopg") -> list[Any]:
@@ -72,11 +79,14 @@ def insert_parameters(rows: Sequence[InsertRow], driver: str = "psycopg") -> lis
     return parameters
 
 
-def insert_expression(schema: str, rows: Sequence[InsertRow]) -> sqlalchemy.Insert:
+def insert_expression(schema: str | None, rows: Sequence[InsertRow]) -> sqlalchemy.Insert:
     """Return the same INSERT as a SQLAlchemy expression, for other drivers and for ``schema_translate_map``."""
     import sqlalchemy  # imported lazily: only callers that use SQLAlchemy need it
 
     from outbox.tables import outbox_table
 
     values = [dict(zip(COLUMNS, row, strict=True)) for row in rows]
-    return sqlalchemy.insert(outbox_table(schema)).inline().values(values)
+    if schema is None:
+        guarded_type = sqlalchemy.text(search_path.guarded(":first_type"))
+        values[0]["type"] = guarded_type.bindparams(first_type=values[0]["type"])
+    return sqlalchemy.insert(outbox_table(schema or "public")).inline().values(values)

@@ -15,17 +15,19 @@ from outbox.envelope import DEFAULT_MAX_PAYLOAD_BYTES, Job, check_queue
 from outbox.envelope.events import mark_recorded
 from outbox.errors import InvalidEvent
 from outbox.settings import check_prefix, redis_address
+from outbox.settings.application import configured
 from outbox.transport import JobState, ListTransport, Router
 
 __all__ = ["JobState", "enqueue", "state"]
 
 
-def enqueue(redis: str | ListTransport | Router, *jobs: Job, prefix: str = "") -> list[bool]:
+def enqueue(redis: str | ListTransport | Router, *jobs: Job, prefix: str | None = None) -> list[bool]:
     """Add jobs directly to their queues; see the module's caveats. Safe to retry: no job is added twice.
 
     Args:
         redis: A URL like REDIS_URL, to connect for this call only, or a transport owned by the caller.
-        prefix: The OUTBOX_KEY_PREFIX value. Used only with a URL.
+        prefix: The key prefix, which is used only with a URL. Defaults to ``OUTBOX_KEY_PREFIX`` in Django's ``OUTBOX``
+            setting or the environment.
 
     Returns:
         For each job, True if it was added, or False if the queue already has its ID.
@@ -47,7 +49,9 @@ def enqueue(redis: str | ListTransport | Router, *jobs: Job, prefix: str = "") -
         return lists.enqueue(jobs)
 
 
-def state(redis: str | ListTransport | Router, queue: str, job_id: uuid.UUID, *, prefix: str = "") -> JobState | None:
+def state(
+    redis: str | ListTransport | Router, queue: str, job_id: uuid.UUID, *, prefix: str | None = None
+) -> JobState | None:
     """Return a job's state in Redis, or None if it is unpublished, finished long ago or lost.
 
     For recorded jobs, the outbox and the consumer's ledger are authoritative.
@@ -65,8 +69,10 @@ def state(redis: str | ListTransport | Router, queue: str, job_id: uuid.UUID, *,
 
 
 @contextmanager
-def _lists(redis: str | ListTransport | Router, prefix: str) -> Iterator[ListTransport]:
+def _lists(redis: str | ListTransport | Router, prefix: str | None) -> Iterator[ListTransport]:
     if isinstance(redis, str):
+        if prefix is None:
+            prefix = configured("OUTBOX_KEY_PREFIX")
         with closing(ListTransport.from_url(redis_address(redis), prefix=check_prefix(prefix))) as opened:
             yield opened
     else:

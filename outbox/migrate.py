@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING
 from outbox.loggers import Logger
 from outbox.postgres import drivers
 from outbox.postgres import schema as schemas
-from outbox.postgres.caller_migration import upgrade_in_transaction
+from outbox.postgres.caller_migration import schema_to_migrate, upgrade_in_transaction
 
 if TYPE_CHECKING:
     from outbox.postgres.drivers import Caller
@@ -15,7 +15,7 @@ if TYPE_CHECKING:
 _log = Logger("outbox.schema")
 
 
-def migrate(session: Caller, *branches: schemas.Branch, schema: str = "public") -> None:
+def migrate(session: Caller, *branches: schemas.Branch, schema: str | None = None) -> None:
     """Create or upgrade the tables in the transaction of `session`. Up-to-date tables are unchanged.
 
     While this waits for a table lock, other sessions queue behind it. If the tables are in use, set ``lock_timeout``
@@ -27,14 +27,16 @@ def migrate(session: Caller, *branches: schemas.Branch, schema: str = "public") 
         session: Anything `outbox.record` accepts, such as Alembic's ``op.get_bind()`` or the ``connection`` of Django's
             schema editor.
         branches: ``outbox`` for producers, ``consumer`` for consumers. Defaults to both.
-        schema: Schema of the tables.
+        schema: Schema of the tables. Defaults to ``OUTBOX_SCHEMA`` and ``CONSUMER_SCHEMA`` in Django's ``OUTBOX``
+            setting or the environment, and to ``public`` for a variable that neither has.
 
     Raises:
         NoTransaction: The connection is in autocommit mode.
         SchemaError: The tables have no revision, as after loading a schema-only dump, an application may depend on
             default privileges that the upgrade would revoke, or a recorded table cannot be converted. The message gives
             the remedy.
-        SettingsError: The schema name is invalid, or PostgreSQL is too old.
+        SettingsError: The schema name is invalid, PostgreSQL is too old, or no schema is stated and ``search_path``
+            selects one other than ``public``.
     """
     if drivers.is_sqlite(session):
         _log.info("the outbox and consumer tables are not created on SQLite", extra={"action": "migrate"})
@@ -42,4 +44,5 @@ def migrate(session: Caller, *branches: schemas.Branch, schema: str = "public") 
     connection = drivers.connection_of(session, "migrate")
     if not drivers.is_postgresql(connection):
         raise drivers.other_database_error(session, connection, "migrate")
-    upgrade_in_transaction(connection, branches or ("outbox", "consumer"), schema)
+    targets = {branch: schema_to_migrate(connection, branch, schema) for branch in branches or ("outbox", "consumer")}
+    upgrade_in_transaction(connection, targets)

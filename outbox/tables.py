@@ -7,19 +7,24 @@ from functools import lru_cache
 from sqlalchemy import MetaData, Table
 
 from outbox.postgres.schema_files import read_metadata
-from outbox.settings import check_schema
+from outbox.settings.application import configured_schema
+
+_read_metadata = lru_cache(maxsize=256)(read_metadata)
 
 
-@lru_cache(maxsize=256)
-def metadata(schema: str = "public") -> MetaData:
+def metadata(schema: str | None = None) -> MetaData:
     """Return the MetaData of the outbox tables. For Alembic autogenerate, see `outbox.schema.include_object`.
+
+    Args:
+        schema: Defaults to ``OUTBOX_SCHEMA``, else ``public``.
 
     Raises:
         SettingsError: `schema` is not a valid name.
     """
-    return read_metadata("outbox", check_schema(schema))
+    return _read_metadata("outbox", configured_schema("OUTBOX_SCHEMA", schema))
 
 
-def outbox_table(schema: str = "public") -> Table:
-    """The outbox in `schema`."""
+def outbox_table(schema: str | None = None) -> Table:
+    """The outbox in `schema`, which has the default of `metadata`."""
+    schema = configured_schema("OUTBOX_SCHEMA", schema)
     return metadata(schema).tables[f"{schema}.outbox"]

@@ -9,7 +9,6 @@ Async SQLAlchemy runs the same code through `run_sync`. Only the async drivers h
 
 from __future__ import annotations
 
-import os
 import uuid
 from collections.abc import Mapping
 from datetime import UTC, datetime
@@ -22,14 +21,14 @@ from outbox.envelope.context import with_context
 from outbox.envelope.events import mark_recorded
 from outbox.errors import InvalidEvent
 from outbox.inserts import DRIVERS, InsertRow, insert, insert_expression, insert_parameters
-from outbox.loggers import Logger
 from outbox.postgres import drivers
 from outbox.postgres.binding import async_binding_cursor, binding_cursor, next_cursor_binding
 from outbox.postgres.discarded import warn_if_discarded
 from outbox.postgres.drivers import connection_of, interceptors
 from outbox.postgres.schema import MissingTablesTranslator
-from outbox.postgres.split_sessions import warn_if_split
+from outbox.postgres.split_sessions import flush_and_guard
 from outbox.settings import check_schema
+from outbox.settings.application import stated_schema
 from outbox.telemetry import tracing as otel
 from outbox.test_runners.running_test import running_test
 
@@ -38,18 +37,15 @@ if TYPE_CHECKING:
 
     from outbox.postgres.drivers import AsyncCaller, SyncCaller
 
-_log = Logger("outbox.writer")
-
 _MAX_EVENTS = 1000  # asyncpg allows 32,767 parameters per statement
-#: The schemas that have been compared with OUTBOX_SCHEMA.
-_compared_schemas: set[str] = set()
 
 
 class Writer:
     """Records events into one outbox. `outbox.record` and `outbox.record_async` use a default ``Writer()``.
 
     Args:
-        schema: Schema of the outbox table. ``OUTBOX_SCHEMA`` does not change it; a mismatch is logged once.
+        schema: Schema of the outbox table. By default, each call reads ``OUTBOX_SCHEMA`` from Django's ``OUTBOX``
+            setting or the environment, and uses ``public`` if neither has it.
         max_payload_bytes: Maximum encoded payload size. Redis holds every published event in memory.
 
     Raises:
@@ -58,9 +54,17 @@ class Writer:
 
     _accepts_autocommit = False
 
-    def __init__(self, schema: str = "public", max_payload_bytes: int = DEFAULT_MAX_PAYLOAD_BYTES) -> None:
-        self.schema = check_schema(schema)
+    def __init__(self, schema: str | None = None, max_payload_bytes: int = DEFAULT_MAX_PAYLOAD_BYTES) -> None:
+        self._schema = None if schema is None else check_schema(schema)
         self.max_payload_bytes = max_payload_bytes
+
+    @property
+    def schema(self) -> str:
+        """The schema in which a call would record now."""
+        return self._stated_schema() or "public"
+
+    def _stated_schema(self) -> str | None:
+        return self._schema or stated_schema("OUTBOX_SCHEMA")
 
     def record(self, session: SyncCaller, *events: Event) -> None:
         """Record events and jobs in the transaction of `session`, in the given order, with one statement.
@@ -75,7 +79,9 @@ class Writer:
             InvalidEvent: An event is too large, two share an ID, or there are more than 1,000. Nothing was sent to the
                 database.
             NoTransaction: The connection is in autocommit mode. Nothing was sent to the database.
-            SettingsError: The database is not PostgreSQL, or a Session has several databases and no default.
+            SettingsError: The database is not PostgreSQL, a Session has several databases and no default, or no schema
+                is stated and ``search_path`` selects one other than ``public``. Also, a Session has written to
+                another database; if that is not known yet, its commit raises this and rolls back.
             SchemaError: The schema has no outbox; the message names the command to run. As after any PostgreSQL error,
                 the transaction must be rolled back.
         """
@@ -88,8 +94,7 @@ class Writer:
         if not rows:
             return
         if is_session:
-            drivers.flush(owner)
-            warn_if_split(owner, connection, events[0].type)
+            flush_and_guard(owner, connection, events[0].type)
         if is_sqlalchemy and not begins_transaction:
             warn_if_discarded(owner, connection, events[0].type, despite_other_writes=False)
         self._store(session, connection, events, rows)
@@ -97,18 +102,19 @@ class Writer:
             warn_if_discarded(owner, connection, events[0].type, despite_other_writes=True)
 
     def _store(self, session: SyncCaller, connection: Any, events: tuple[Event, ...], rows: list[InsertRow]) -> None:
+        schema = self._stated_schema()
         intercepted = interceptors and _intercept(session, connection, events, rows)
         if isinstance(connection, psycopg.Connection):
-            with self._writing():
-                binding_cursor(connection).execute(*self._insert(rows, "psycopg"))
+            with MissingTablesTranslator("outbox", schema):
+                binding_cursor(connection).execute(*self._insert(schema, rows, "psycopg"))
         elif not drivers.is_postgresql(connection):
             if not (intercepted or (drivers.is_sqlite(connection) and running_test(connection))):
                 raise drivers.other_database_error(session, connection, "record")
         elif drivers.is_sqlalchemy_connection(connection):
-            self._insert_with_sqlalchemy(connection, rows)
+            self._insert_with_sqlalchemy(connection, schema, rows)
         else:
-            with self._writing(), connection.cursor() as cursor:
-                cursor.execute(*self._insert(rows, "psycopg2"))
+            with MissingTablesTranslator("outbox", schema), connection.cursor() as cursor:
+                cursor.execute(*self._insert(schema, rows, "psycopg2"))
 
     async def record_async(self, session: AsyncCaller, *events: Event) -> None:
         """`record` for a SQLAlchemy AsyncSession or AsyncConnection, or an async psycopg 3 or asyncpg connection."""
@@ -121,37 +127,34 @@ class Writer:
             drivers.refuse_async_autocommit(connection)
         if not rows:
             return
+        schema = self._stated_schema()
         if interceptors:
             _intercept(session, connection, events, rows)
-        with self._writing():
+        with MissingTablesTranslator("outbox", schema):
             if isinstance(connection, psycopg.AsyncConnection):
-                await async_binding_cursor(connection).execute(*self._insert(rows, "psycopg"))
+                await async_binding_cursor(connection).execute(*self._insert(schema, rows, "psycopg"))
             else:
-                statement, parameters = self._insert(rows, "asyncpg")
+                statement, parameters = self._insert(schema, rows, "asyncpg")
                 await connection.execute(statement, *parameters)
 
-    def _insert_with_sqlalchemy(self, connection: Connection, rows: list[InsertRow]) -> None:
+    def _insert_with_sqlalchemy(self, connection: Connection, schema: str | None, rows: list[InsertRow]) -> None:
         driver = connection.dialect.driver
         schema_map = connection.get_execution_options().get("schema_translate_map")
-        translated_schema = schema_map and schema_map.get(self.schema)
-        with self._writing(translated_schema), next_cursor_binding(connection.connection.driver_connection):
+        target = schema
+        if schema_map and (name := schema or "public") in schema_map:
+            schema = name  # the map states it
+            target = schema_map[name] or name
+        with MissingTablesTranslator("outbox", target), next_cursor_binding(connection.connection.driver_connection):
             if driver in DRIVERS and not schema_map:  # compiling an expression costs more than the insert itself
-                connection.exec_driver_sql(*self._insert(rows, driver))
+                connection.exec_driver_sql(*self._insert(schema, rows, driver))
             else:
-                connection.execute(self._expression(rows))
+                connection.execute(self._expression(schema, rows))
 
-    def _insert(self, rows: list[InsertRow], driver: str) -> tuple[str, tuple[Any, ...]]:
-        return insert(self.schema, len(rows), driver), tuple(insert_parameters(rows, driver))
+    def _insert(self, schema: str | None, rows: list[InsertRow], driver: str) -> tuple[str, tuple[Any, ...]]:
+        return insert(schema, len(rows), driver), tuple(insert_parameters(rows, driver))
 
-    def _expression(self, rows: list[InsertRow]) -> Insert:
-        return insert_expression(self.schema, rows)
-
-    def _writing(self, translated_schema: str | None = None) -> MissingTablesTranslator:
-        """Return the context for the INSERT. It excludes the flush, which may hit missing application tables."""
-        schema = translated_schema or self.schema
-        if schema not in _compared_schemas:
-            _compare_with_environment(schema)
-        return MissingTablesTranslator("outbox", schema)
+    def _expression(self, schema: str | None, rows: list[InsertRow]) -> Insert:
+        return insert_expression(schema, rows)
 
     def _rows(self, events: tuple[Event, ...]) -> list[InsertRow]:
         self._validate(events)
@@ -188,13 +191,13 @@ class JobWriter(Writer):
 
     _accepts_autocommit = True
 
-    def __init__(self, schema: str, also: str = "", values: tuple[str | None, ...] = ()) -> None:
+    def __init__(self, schema: str | None = None, also: str = "", values: tuple[str | None, ...] = ()) -> None:
         super().__init__(schema)
         self._also = also
         self._values = values
 
-    def _insert(self, rows: list[InsertRow], driver: str) -> tuple[str, tuple[Any, ...]]:
-        statement, parameters = super()._insert(rows, driver)
+    def _insert(self, schema: str | None, rows: list[InsertRow], driver: str) -> tuple[str, tuple[Any, ...]]:
+        statement, parameters = super()._insert(schema, rows, driver)
         if not self._also:
             return statement, parameters
         if driver != "asyncpg":
@@ -203,14 +206,14 @@ class JobWriter(Writer):
         placeholders = tuple(f"${first + index}" for index in range(len(self._values)))
         return f"WITH other AS ({self._also % placeholders}) {statement}", parameters + self._values
 
-    def _expression(self, rows: list[InsertRow]) -> Insert:
+    def _expression(self, schema: str | None, rows: list[InsertRow]) -> Insert:
         from sqlalchemy import text
 
         if not self._also:
-            return super()._expression(rows)
+            return super()._expression(schema, rows)
         named = {f"other_{index}": value for index, value in enumerate(self._values)}
         other = text(self._also % tuple(f":{name}" for name in named)).bindparams(**named)
-        return super()._expression(rows).add_cte(other.columns().cte("other"))
+        return super()._expression(schema, rows).add_cte(other.columns().cte("other"))
 
 
 def _require_distinct_ids(events: tuple[Event, ...]) -> None:
@@ -250,18 +253,6 @@ def _intercept(session: object, connection: object, events: tuple[Event, ...], r
     """Pass the events to every interceptor, and return whether any covers the connection."""
     covered = [interceptor.record(session, connection, events, rows) for interceptor in tuple(interceptors)]
     return any(covered)
-
-
-def _compare_with_environment(schema: str) -> None:
-    """Warn if a relay with this process's environment would read another schema."""
-    _compared_schemas.add(schema)
-    configured = os.environ.get("OUTBOX_SCHEMA", "").strip().strip("\"'")
-    if configured and configured != schema:
-        _log.warning(
-            "OUTBOX_SCHEMA is %r, but events are being recorded in schema %r, where that relay will not find them "
-            "and another environment's may; record them with outbox.Writer(schema=%r), unless that is intended",
-            configured, schema, configured, extra={"action": "schema_mismatch"},
-        )  # fmt: skip
 
 
 _default = Writer()

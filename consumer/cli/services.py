@@ -93,9 +93,9 @@ def run(
     configure_logging(log_level, log_format)
     for target in targets if relay or reload or reload_dir else ():  # only a child imports them
         split_target(target)
+    if schema:
+        os.environ["CONSUMER_SCHEMA"] = schema  # for the handlers' `first_time` and unique calls, and for the relay
     if relay:
-        if schema:
-            os.environ["CONSUMER_SCHEMA"] = schema  # the relay checks the ledger's retention
         reloading = [f"--reload-dir={each}" for each in reload_dir or ()] + (["--reload"] if reload else [])
         options = list(_forwarded_options(context))
         relay_options = [each for each in options if each.startswith(("--log-level=", "--log-format=", "--strict"))]

@@ -53,43 +53,33 @@ def _migrate_tables(using: str, **_: Any) -> None:
 
     Each branch commits separately. Otherwise the outbox would stay locked while a consumer's index is built.
     """
-    if using == configuration.database():
-        _migrate_branch(using, "outbox", configuration.schema("OUTBOX_SCHEMA"))
-        _migrate_branch(using, "consumer", configuration.schema("CONSUMER_SCHEMA"))
-        _report_search_path(using, "outbox")
-        _report_search_path(using, "consumer")
+    if using != configuration.database():
+        return
+    # These load SQLAlchemy, which web processes do not need.
+    from outbox.migrate import migrate
+    from outbox.postgres.caller_migration import schema_to_migrate
+
+    if connections[using].vendor != "postgresql":
+        with transaction.atomic(using):
+            migrate(connections[using])  # skips SQLite, and refuses other databases
+        return
+    connection = drivers.connection_of(connections[using], "migrate", autocommit=True)
+    outbox_schema = schema_to_migrate(connection, "outbox")
+    consumer_schema = schema_to_migrate(connection, "consumer")
+    _migrate_branch(using, "outbox", outbox_schema)
+    _migrate_branch(using, "consumer", consumer_schema)
 
 
 def _migrate_branch(using: str, branch: schemas.Branch, schema: str) -> None:
     """Do what `outbox migrate` or `consumer migrate` does, on Django's connection."""
-    # These load SQLAlchemy, which web processes do not need.
-    from outbox.migrate import migrate
     from outbox.postgres.caller_migration import upgrade_step
 
     def attempt() -> bool:
         with transaction.atomic(using):
-            if connections[using].vendor == "postgresql":
-                connection = drivers.connection_of(connections[using], "migrate")
-                return upgrade_step(connection, branch, schema)
-            migrate(connections[using], branch, schema=schema)  # skips SQLite, and refuses other databases
-            return True
+            connection = drivers.connection_of(connections[using], "migrate")
+            return upgrade_step(connection, branch, schema)
 
     schemas.retry_while_locked(attempt, schema, "manage.py migrate", schemas.WAIT_SECONDS)
-
-
-def _report_search_path(using: str, branch: schemas.Branch) -> None:
-    """Warn, as `outbox migrate` and `consumer migrate` do, if the tables are not in the connection's schema."""
-    if connections[using].vendor != "postgresql":
-        return
-    from outbox.doctor.search_path import search_path_finding
-
-    with connections[using].cursor() as cursor:
-        cursor.execute(schemas.CURRENT_SCHEMA)
-        [(current,)] = cursor.fetchall()
-    configured = configuration.value(f"{branch.upper()}_SCHEMA")
-    finding = search_path_finding(current, branch, is_schema_set=bool(configured))
-    if finding.level != "ok":
-        print(f"warning: {finding.what}\n  -> {finding.do}", file=sys.stderr)
 
 
 def _check_recorded_tables(using: str, plan: Sequence[object] | None = None, **_: Any) -> None:

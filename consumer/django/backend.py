@@ -26,7 +26,7 @@ from consumer.django.framework import (
 from outbox.envelope import DEFAULT_MAX_PAYLOAD_BYTES, Job, Priority
 from outbox.envelope.lower_bound import is_oversized
 from outbox.errors import InvalidEvent, OutboxError, SchemaError
-from outbox.writer import Writer
+from outbox.writer import record
 
 if TYPE_CHECKING:
     from consumer.handlers import Consumer
@@ -69,7 +69,7 @@ class TaskBackend(BaseTaskBackend):
         connection = connections[configuration.database()]
         with nullcontext() if connection.in_atomic_block else transaction.atomic(connection.alias):
             try:
-                Writer(configuration.schema("OUTBOX_SCHEMA")).record(connection, job)
+                record(connection, job)
             except SchemaError as error:
                 error.add_note("In a Django project, run: manage.py migrate")
                 raise

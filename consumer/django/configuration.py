@@ -13,8 +13,7 @@ from django.db import DEFAULT_DB_ALIAS, connections, router
 from django.utils.module_loading import import_string
 
 from outbox.errors import SettingsError
-from outbox.settings import check_schema
-from outbox.settings.values import clean
+from outbox.settings.application import configured_schema
 
 _LABEL = "outbox_consumer"
 #: Passes `database` to commands, which do not load the apps and routers that may choose it.
@@ -59,12 +58,7 @@ def _text(value: object) -> str:
 
 def schema(variable: str) -> str:
     """Return the value of ``OUTBOX_SCHEMA`` or ``CONSUMER_SCHEMA``."""
-    return check_schema(value(variable) or "public")
-
-
-def value(variable: str) -> str:
-    """Return a variable from the setting or the environment, or an empty string if neither has it."""
-    return variables().get(variable) or clean(os.environ.get(variable, ""))
+    return configured_schema(variable)
 
 
 def database_url() -> str:

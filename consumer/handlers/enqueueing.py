@@ -3,8 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import os
-import sys
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from contextvars import ContextVar
@@ -23,8 +21,7 @@ from outbox.envelope.validation import check_run_at, check_text, key_text
 from outbox.errors import InvalidEvent, SchemaError, SettingsError
 from outbox.postgres import drivers
 from outbox.postgres.discarded import warn_if_discarded
-from outbox.settings import check_schema
-from outbox.settings.values import clean
+from outbox.settings.application import configured_schema
 from outbox.writer import JobWriter
 
 if TYPE_CHECKING:
@@ -70,14 +67,14 @@ def _expiry(expires: datetime | timedelta, run_at: datetime | None) -> datetime:
     return expiry
 
 
-def record(session: Any, consumer: str, job: Job, *, is_delay: bool = False) -> None:
+def record(session: Any, consumer: str, job: Job) -> None:
     """Record a call, with its row in ``consumer_unique_calls`` if it is unique."""
     transaction: AbstractContextManager[object] = nullcontext()
     if hasattr(session, "in_atomic_block") and _is_observed(session) and session.get_autocommit():
         from django.db.transaction import atomic
 
         transaction = atomic(session.alias)
-    with _writer(consumer, job, is_delay) as writer, transaction:
+    with _writer(consumer, job) as writer, transaction:
         writer.record(session, job)
 
 
@@ -88,37 +85,26 @@ def _is_observed(django: Any) -> bool:
 
 async def record_async(session: AsyncCaller, consumer: str, job: Job) -> None:
     """`record` for an async session or connection."""
-    with _writer(consumer, job, is_delay=False) as writer:
+    with _writer(consumer, job) as writer:
         await writer.record_async(session, job)
 
 
 @contextmanager
-def _writer(consumer: str, job: Job, is_delay: bool) -> Iterator[JobWriter]:
-    """Yield the writer for a call.
-
-    A plain ``enqueue`` writes to the same outbox as `outbox.record`. The other calls have no form that takes an
-    `outbox.Writer`, so they use the configured outbox.
-    """
+def _writer(consumer: str, job: Job) -> Iterator[JobWriter]:
+    """Yield the writer for a call."""
     if (key := job.headers.get(admission.UNIQUE)) is None:
-        yield JobWriter(configured_schema("OUTBOX_SCHEMA") if is_delay else "public")
+        yield JobWriter()
         return
     outbox_schema, schema = configured_schema("OUTBOX_SCHEMA"), configured_schema("CONSUMER_SCHEMA")
     headers = job.all_headers
     values = consumer, job.type, key, str(job.id), headers.get(RUN_AT), headers.get(admission.EXPIRES)
     try:
-        yield JobWriter(outbox_schema, admission.insert_call(schema), values)
+        yield JobWriter(also=admission.insert_call(schema), values=values)
     except SchemaError as error:
         raise SchemaError(
             f"a unique call needs the outbox tables in schema {outbox_schema!r} and the current consumer tables in "
             f"schema {schema!r} of one database; run: outbox migrate && consumer migrate"
         ) from error.__cause__
-
-
-def configured_schema(variable: str) -> str:
-    """Return the schema that a variable names, in Django's ``OUTBOX`` setting or else in the environment."""
-    django = getattr(sys.modules.get("django.conf"), "settings", None)
-    setting = getattr(django, "OUTBOX", {}) if django is not None and django.configured else {}
-    return check_schema(setting.get(variable) or clean(os.environ.get(variable, "")) or "public")
 
 
 def scoped_of(database: object) -> scoped_session[Any] | None:
@@ -173,7 +159,7 @@ def running_loop() -> asyncio.AbstractEventLoop | None:
 
 def delay(database: Any, consumer: str, job: Job) -> None:
     """Record a call on the application's connection or Session or, if nothing would commit that, on a new Session."""
-    write = partial(record, consumer=consumer, job=job, is_delay=True)
+    write = partial(record, consumer=consumer, job=job)
     caller = current_caller(database, job.type)
     if caller is None:
         # Committing the application's Session would expire its objects, run its hooks, and end its cursors.

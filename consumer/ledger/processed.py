@@ -41,6 +41,7 @@ from consumer.ledger.statements import (
 )
 from consumer.ledger.versions import EVENT_COLUMNS, EVENT_VALUES, SEQUENCE, SHARED, STORE_EVENT, Entity
 from outbox.envelope import Envelope
+from outbox.postgres import search_path
 
 #: A statement with ``%(name)s`` placeholders, and its values.
 Insert = tuple[str, dict[str, str]]
@@ -379,14 +380,19 @@ class ProcessedMessages(ConsumerQueries):
         yield from self._iterate(connection, "processed", statement, {"consumer": self.consumer, "since": since})
 
 
-def insert_key(schema: str) -> str:
+def insert_key(schema: str | None) -> str:
     """Return the statement for `consumer.first_time`. It yields a row if ``name`` and ``id`` are new.
 
     It runs on any driver connection. A second transaction with the same key waits for the first, subject to its own
     lock_timeout. Locks nothing else. Uses the primary key.
+
+    Args:
+        schema: None if it is not stated. The statement then uses ``public``, and fails if the search path is ambiguous.
     """
     statement = """
         INSERT INTO {processed_messages} (consumer, event_id) VALUES (%(name)s, %(id)s)
         ON CONFLICT (consumer, event_id) DO NOTHING RETURNING event_id
     """
-    return qualify(schema, statement)
+    if schema is None:
+        statement = statement.replace("%(name)s", search_path.guarded("%(name)s"))
+    return qualify(schema or "public", statement)

@@ -10,7 +10,7 @@ from contextlib import contextmanager
 from typing import NamedTuple, cast
 
 from consumer.ledger.statements import Connection, execute, milliseconds
-from outbox.postgres.schema import CURRENT_SCHEMA
+from outbox.postgres.search_path import CURRENT_SCHEMA
 
 #: About the largest timeout that PostgreSQL accepts.
 _MAX_TIMEOUT_SECONDS = 2_000_000

@@ -47,11 +47,11 @@ from outbox.doctor.redis_checks import (
     stream_unusable,
 )
 from outbox.doctor.role_checks import check_roles
-from outbox.doctor.search_path import has_schema, search_path_finding
+from outbox.doctor.search_path import search_path_finding
 from outbox.errors import DatabaseUnavailable, SettingsError, StreamUnusable, TransportError
 from outbox.postgres import poolers
 from outbox.postgres.roles import merge_privileges
-from outbox.postgres.schema import CURRENT_SCHEMA
+from outbox.postgres.search_path import CURRENT_SCHEMA, has_schema
 from outbox.store import DatabaseFacts, read_only_transaction
 from outbox.text.formatting import format_duration, plain
 from outbox.transport import Router, StreamInfo

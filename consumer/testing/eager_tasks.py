@@ -90,7 +90,7 @@ class _CheckingWriter(JobWriter):
     """Does everything up to the INSERT, and arranges `call` in its place."""
 
     def __init__(self, commits: _Commits, call: Callable[[], None]) -> None:
-        super().__init__("public")
+        super().__init__()
         self._commits = commits
         self._call = call
 

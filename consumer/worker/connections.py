@@ -12,9 +12,7 @@ from consumer.processing.outcomes import Item
 from consumer.processing.processor import Processor
 from consumer.settings import ConsumerSettings
 from consumer.worker.context import WorkerContext
-from outbox.doctor.preflight import log_finding
-from outbox.doctor.search_path import has_schema, search_path_finding
-from outbox.postgres import connections, watchdog
+from outbox.postgres import connections, search_path, watchdog
 from outbox.transport import Router
 
 #: Maximum wait for a row that another worker has locked.
@@ -76,7 +74,6 @@ def create_processor(
 
 
 def _check_application_schema(settings: ConsumerSettings, current: str | None) -> None:
-    """Check a search path that the consumer's ``database`` sets itself. The startup checks see only our connections."""
-    finding = search_path_finding(current, "consumer", is_schema_set=has_schema(settings))
-    if finding.level != "ok":
-        log_finding(finding)
+    """Check a search path that the consumer's ``database`` sets itself. `Maintenance` checks our own connection."""
+    if not search_path.has_schema(settings):
+        search_path.refuse_ambiguous(current, "consumer")

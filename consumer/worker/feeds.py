@@ -17,7 +17,6 @@ from collections.abc import Collection, Iterable, Mapping, Sequence
 from contextlib import suppress
 from typing import NoReturn
 
-from consumer.handlers.enqueueing import configured_schema
 from consumer.ledger import Connection
 from consumer.ledger.feeds import Feed, Feeds, topics_of
 from consumer.ledger.outboxes import KnownOutbox
@@ -26,6 +25,7 @@ from consumer.worker.sources import claimed
 from consumer.worker.subscription import Subscription
 from outbox.errors import AccessDenied, OutboxRefused, TransportError, WrongKeyType
 from outbox.loggers import Logger
+from outbox.settings.application import configured_schema
 from outbox.store import Store, is_readable
 from outbox.telemetry.repeats import Throttle
 from outbox.transport import Delivery, topic_of

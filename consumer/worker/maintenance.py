@@ -21,7 +21,7 @@ from consumer.worker.subscription import Subscription, retention_days_needed
 from outbox import clock
 from outbox.errors import DatabaseUnavailable, SettingsError, TransportError
 from outbox.loggers import Logger
-from outbox.postgres import poolers, row_security
+from outbox.postgres import poolers, row_security, search_path
 from outbox.text.formatting import one_line
 from outbox.transport.shared_reads import find_empty
 
@@ -99,6 +99,8 @@ class Maintenance:
                 raw = connection.connection.driver_connection
                 assert isinstance(raw, psycopg.Connection)
                 if not self._pooling_checked:
+                    if not search_path.has_schema(self._settings):
+                        search_path.refuse_ambiguous(search_path.current_schema(raw), "consumer")
                     self._check_prepared(raw)
                 self._ledger.restores.check(raw)
                 with self._ledger.restores.translating_errors(raw):

@@ -8,12 +8,12 @@ from __future__ import annotations
 import math
 
 from consumer.handlers import Consumer
-from consumer.handlers.enqueueing import configured_schema
 from consumer.ledger import Connection
 from consumer.processing.gateway import Gateway
 from consumer.worker.subscription import Subscription
 from outbox.errors import OutboxError, TransportError
 from outbox.loggers import Logger
+from outbox.settings.application import configured_schema
 from outbox.store import Store, is_readable, read_only_transaction
 from outbox.text.spelling import closest_name
 from outbox.transport import Router, is_queue

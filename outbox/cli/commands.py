@@ -234,14 +234,13 @@ def run_migrate(
     keep: Sequence[str],
     revoke: Sequence[str],
 ) -> None:
-    """Run ``outbox migrate`` or ``consumer migrate``, and warn about default privileges and an ignored search path.
+    """Run ``outbox migrate`` or ``consumer migrate``, and warn about default privileges.
 
     Args:
         option: The value of ``--schema``.
     """
     from outbox.doctor import check_grants
-    from outbox.doctor.search_path import check_search_path
-    from outbox.postgres import connections
+    from outbox.postgres import connections, search_path
     from outbox.postgres import schema as schemas
     from outbox.postgres.closing import Choices
     from outbox.settings import database_url_from_environment
@@ -254,10 +253,12 @@ def run_migrate(
         return
     with report_elapsed("migrating"):
         url = database_url_from_environment()
+        if not configured:
+            with connections.connect(url, f"{branch} migrate", autocommit=True) as connection:
+                search_path.refuse_ambiguous(search_path.current_schema(connection), branch)
         revision = schemas.upgrade(url, branch, schema=schema, choices=choices)
         with connections.connect(url, f"{branch} migrate", autocommit=True) as connection:
             findings = list(check_grants(connection, branch, schema, roles))
-            findings += check_search_path(connection, branch, is_schema_set=bool(configured))
             if branch == "outbox":
                 findings += _maintain_recorded_tables(connection, schema)
     for finding in findings:

@@ -49,7 +49,6 @@ _ADVISORY_WARNINGS: Final = frozenset(
         "database-rights",
         "outbox-refused",
         "publication",
-        "search-path",
     }
 )
 

@@ -83,7 +83,7 @@ def examine(check: Callable[[], list[Finding]], *, strict: bool, stopping: Stop)
         _log.exception("the startup check could not run; starting without it", extra={"action": "start_check_failed"})
 
 
-def log_finding(finding: Finding) -> None:
+def _log_finding(finding: Finding) -> None:
     """Log a problem that a startup check has found."""
     _log.warning(
         "startup check: %s: %s -> %s",
@@ -110,7 +110,7 @@ def _check_until_available(check: Callable[[], list[Finding]], stopping: Stop, *
                 unsafe.setdefault(finding.code, finding)
             if finding.code not in logged and (is_advisory(finding) or (dangerous(finding) and not strict)):
                 logged.add(finding.code)
-                log_finding(finding)
+                _log_finding(finding)
         missing = [finding for finding in findings if is_outage(finding)]
         if not missing or (strict and unsafe):
             if not unsafe and not logged:

@@ -21,9 +21,10 @@ from outbox.doctor.outbox_checks import (
 from outbox.doctor.postgres_checks import check_grants, check_publications, database, tables, transactions
 from outbox.doctor.redis_checks import check_acl, check_redis_servers, check_scripts, check_wait_settings, query_servers
 from outbox.doctor.role_checks import check_roles
-from outbox.doctor.search_path import check_search_path, has_schema
+from outbox.doctor.search_path import check_search_path
 from outbox.doctor.table_checks import check_recorded_tables
 from outbox.postgres.roles import PUBLISHING, ROLES
+from outbox.postgres.search_path import has_schema
 from outbox.settings import RelaySettings
 from outbox.store import Connection, Store
 from outbox.transport import Router, topic_of

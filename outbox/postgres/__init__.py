@@ -6,7 +6,8 @@
 - `poolers`: Detection of connection poolers.
 - `drivers`: Access to the caller's transaction.
 - `discarded`: The warning about events that a closed Session or Connection discards.
-- `split_sessions`: The warning about an event in another database than its Session's writes.
+- `split_sessions`: The refusal of a Session whose event and rows are in different databases.
+- `search_path`: The refusal of a search path that makes the tables' schema ambiguous.
 - `schema`: The migration runner and revision checks.
 - `schema_files`: The tables of the schema files, as SQLAlchemy metadata.
 - `restores`: Waiting while a dump is restored over the tables.

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Mapping
 from functools import partial
 from typing import Any
 
@@ -11,19 +11,34 @@ from psycopg.rows import tuple_row
 from sqlalchemy import Connection
 
 from outbox.postgres import schema as schemas
+from outbox.postgres import search_path
 from outbox.postgres.connections import check_server
 from outbox.postgres.conversions import convert_next
 from outbox.postgres.drivers import sqlstate
+from outbox.settings.application import stated_schema
 
 #: In a test, the transaction is a savepoint, whose settings would outlive it.
 _RESET_TIMEOUTS = ("SET LOCAL lock_timeout TO DEFAULT", "SET LOCAL idle_in_transaction_session_timeout TO DEFAULT")
 
 
-def upgrade_in_transaction(connection: Any, branches: Sequence[schemas.Branch], schema: str) -> None:
+def schema_to_migrate(connection: Any, branch: schemas.Branch, explicit: str | None = None) -> str:
+    """Return the schema that an argument or a variable states, or else ``public``.
+
+    Raises:
+        SettingsError: The name is invalid, or the search path is ambiguous.
+    """
+    if schema := stated_schema(f"{branch.upper()}_SCHEMA", explicit):
+        return schema
+    [(current,)] = execute(connection, search_path.CURRENT_SCHEMA)
+    search_path.refuse_ambiguous(current, branch)
+    return "public"
+
+
+def upgrade_in_transaction(connection: Any, branch_schemas: Mapping[schemas.Branch, str]) -> None:
     """Apply the missing revisions. The migration lock is held until the caller's transaction ends."""
     _check_server(connection)
     execute(connection, schemas.MIGRATION_LOCK)
-    for branch in sorted(branches, reverse=True):
+    for branch, schema in sorted(branch_schemas.items(), reverse=True):
         since = _prepare(connection, branch, schema)
         with schemas.translating_refusal():
             for statement in _statements(branch, schema, since):

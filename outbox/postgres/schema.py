@@ -20,7 +20,7 @@ from psycopg import sql
 
 from outbox.errors import SchemaError
 from outbox.loggers import Logger
-from outbox.postgres import isolation, new_objects
+from outbox.postgres import isolation, new_objects, search_path
 from outbox.postgres.closing import NO_CHOICES, Choices, Closing
 from outbox.postgres.drivers import sqlstate
 from outbox.settings import check_schema
@@ -39,8 +39,6 @@ COLUMNS: Final = ("event_id", "topic", "type", "key", "version", "data", "conten
 LIMIT_LOCK_WAITS: Final = "SET LOCAL lock_timeout = '300ms'"
 #: A frozen migration must not keep its table locks.
 LIMIT_IDLE_TIME: Final = "SET LOCAL idle_in_transaction_session_timeout = '5s'"
-#: The first usable schema in the search path, or NULL. As text, every driver can read it.
-CURRENT_SCHEMA: Final = "SELECT pg_catalog.current_schema()::text"
 #: How long a migration is retried by default.
 WAIT_SECONDS: Final = 60.0
 _NO_TABLE = "42P01", "3F000"  # undefined_table, invalid_schema_name
@@ -422,21 +420,29 @@ class MissingTablesTranslator:
 
     This is a class because a generator-based context manager costs ten times as much on the write path.
 
+    Args:
+        schema: None if it is not stated, so that the statement uses ``public`` and `search_path.guarded`.
+
     Raises:
         SchemaError: The tables of `branch` do not exist.
+        SettingsError: The search path is ambiguous.
     """
 
     __slots__ = ("branch", "schema")
 
-    def __init__(self, branch: Branch, schema: str) -> None:
+    def __init__(self, branch: Branch, schema: str | None) -> None:
         self.branch, self.schema = branch, schema
 
     def __enter__(self) -> None:
         pass
 
     def __exit__(self, _kind: object, error: BaseException | None, _trace: object) -> None:
-        if error is not None and sqlstate(error) in _NO_TABLE:
-            raise missing_tables_error(self.branch, self.schema) from error
+        if error is None:
+            return
+        if sqlstate(error) in _NO_TABLE:
+            raise missing_tables_error(self.branch, self.schema or "public") from error
+        if sqlstate(error) == search_path.REFUSAL_SQLSTATE and self.schema is None:
+            raise search_path.ambiguity_error(self.branch) from error
 
 
 def _other_database_error(branch: Branch, schema: str) -> SchemaError:

@@ -1,81 +1,227 @@
-"""Warn when a Session records an event in one database and has written to another, which commits separately.
+"""Refuse a Session that records an event on one connection and writes on another, since they commit separately.
 
-Only the other server knows whether the Session has written there or has only read, as on a replica. It is asked at most
-once a minute for each event type, which suffices because the mistake is in the code and recurs.
+The decision is made just before the first of them commits, when every hook and flush has run. Only the other server
+knows of writes in text SQL or in functions, and of those before the event, so it is asked. If it cannot answer, the
+Session's flushed objects and the statements since the event decide. A Session with one connection is never checked.
+
+SQLAlchemy has no public list of a transaction's connections. Its Session events cannot be used either, because `record`
+may run inside one: ``before_commit`` has then fired already, and its listeners cannot be changed.
 """
 
 from __future__ import annotations
 
-import math
-from typing import TYPE_CHECKING
+import weakref
+from contextlib import suppress
+from typing import TYPE_CHECKING, Any, Final
 
 import psycopg
 
-from outbox import clock
-from outbox.loggers import Logger
+from outbox.errors import SettingsError
 from outbox.postgres import drivers
 
 if TYPE_CHECKING:
     from sqlalchemy import Connection
     from sqlalchemy.orm import Session
 
-_log = Logger("outbox.writer")
+#: False unless the transaction has written, locked a row or advanced a sequence. It is cheaper than ``pg_locks``.
+_HAS_ID: Final = "SELECT pg_catalog.pg_current_xact_id_if_assigned() IS NOT NULL"
+#: A write locks its table in this mode until the transaction ends, or its savepoint is rolled back.
+_HAS_WRITTEN: Final = """
+    SELECT EXISTS (
+        SELECT FROM pg_catalog.pg_locks JOIN pg_catalog.pg_class c ON c.oid = relation
+        WHERE pid = pg_catalog.pg_backend_pid() AND mode = 'RowExclusiveLock'
+            AND relkind IN ('r', 'p') AND relpersistence <> 't' {}
+    )
+"""
+_HAS_ROWS: Final = _HAS_WRITTEN.format("")
+_HAS_EVENTS: Final = _HAS_WRITTEN.format("AND relname = 'outbox'")
+#: Compatible servers that report an earlier version, such as Redshift, may have no savepoints.
+_OLDEST_SERVER: Final = (9,)
 
-_CHECK_SECONDS = 60.0
-#: Further event types are not checked. An application may build them from data.
-_MAX_TYPES = 1000
-#: The first version with ``pg_current_xact_id_if_assigned``. The other database need not be a supported one.
-_OLDEST_SERVER = (13,)
-
-#: The earliest time of each event type's next check. It is infinite after a warning.
-_next_check: dict[str, float] = {}
+#: Its values are weak too, because a cycle would keep a connection out of the pool.
+_guards: weakref.WeakKeyDictionary[Connection, weakref.ref[_Guard]] = weakref.WeakKeyDictionary()
 
 
-def warn_if_split(session: Session, connection: Connection, type: str) -> None:
-    """Check the other connections of a flushed Session that records an event on `connection`."""
-    if not drivers.is_postgresql(connection):  # a test's SQLite or mock
+def flush_and_guard(session: Session, connection: Connection, type: str) -> None:
+    """Flush a Session that is about to record an event on `connection`, and have its commit checked.
+
+    Raises:
+        SettingsError: The Session has already saved objects on another connection.
+    """
+    transaction: Any = session.get_transaction()
+    if session.twophase or transaction is None or not drivers.is_postgresql(connection):
+        drivers.flush(session)
         return
-    others = _other_connections(session, connection)
-    if not others or session.twophase or not _is_due(type):
-        return
-    _next_check[type] = clock.monotonic() + _CHECK_SECONDS
-    for other in others:
-        if _has_written(other):
-            _next_check[type] = math.inf
-            _log.warning(
-                "the event or job %s is recorded in database %r, but its Session has written to database %r on another "
-                "connection, so either can commit without the other; flush, and pass the connection of the event's "
-                "row: session.connection(bind_arguments={'mapper': YourModel})",
-                type, connection.engine.url.database, other.engine.url.database, extra={"action": "separate_commit"},
-            )  # fmt: skip
+    if not isinstance(transaction._connections, _Guard):
+        transaction._connections = _Guard(session, connection, type)
+    guard = transaction._connections
+    drivers.flush(session)
+    if other := guard.find_writer(suspected_only=True):
+        raise guard.error(other)
+
+
+class _Guard(dict[Any, Any]):
+    """Replaces a transaction's map of connections, so that it sees new ones and ends with the transaction.
+
+    A value has the connection, its transaction, whether the Session commits that, and whether it closes the connection.
+    """
+
+    def __init__(self, session: Session, connection: Connection, type: str) -> None:
+        transaction: Any = session.get_transaction()
+        super().__init__(transaction._connections)
+        self._connection = connection
+        self._type = type
+        self._is_checked = False
+        #: The connections on which SQLAlchemy is known to have written.
+        self.suspected: set[Connection] = set()
+        if others := self._others():
+            self._listen(connection)
+            for other in others:
+                self._listen(other)
+            engines = _flushed_engines(session)
+            self.suspected.update(other for other in others if other.engine in engines)
+
+    def __setitem__(self, bind: Any, entry: Any) -> None:
+        super().__setitem__(bind, entry)
+        if bind is entry[0]:  # it is also stored under its engine
+            self._listen(self._connection)
+            self._listen(bind)
+
+    def _others(self) -> set[Connection]:
+        return {entry[0] for entry in self.values() if entry[0] is not self._connection}
+
+    def _listen(self, connection: Connection) -> None:
+        from sqlalchemy import event
+
+        if connection not in _guards:
+            event.listen(connection, "commit", _before_commit)
+            event.listen(connection, "after_cursor_execute", _after_execute)
+        _guards[connection] = weakref.ref(self)
+
+    def find_writer(self, *, suspected_only: bool = False) -> Connection | None:
+        """Return a connection other than the event's whose transaction has written."""
+        for other in self._others():
+            is_suspected = other in self.suspected
+            if suspected_only and not is_suspected:
+                continue
+            if _is_lent(other) and _is_lent(self._connection):  # both are the handler's transaction
+                continue
+            answer = _has_rows(other)
+            if answer or (answer is None and is_suspected):
+                return other
+            self.suspected.discard(other)
+        return None
+
+    def before_commit(self, connection: Connection) -> None:
+        _, transaction, is_committed_by_session, _ = self[connection]
+        if self._is_checked or not is_committed_by_session or transaction is not connection.get_transaction():
             return
+        self._is_checked = True
+        try:
+            other = self.find_writer()
+            if other and self._has_events():
+                raise self.error(other)
+        except BaseException:
+            self._roll_back()
+            raise
+
+    def _has_events(self) -> bool:
+        """They may have been rolled back with a savepoint, or have committed in autocommit mode."""
+        return _can_commit(self._connection) and _ask(self._connection, _HAS_EVENTS) is not False
+
+    def _roll_back(self) -> None:
+        """SQLAlchemy takes a failed commit to have ended the transaction, and would return it to the pool open."""
+        for connection, _, is_committed_by_session, _ in set(self.values()):
+            if is_committed_by_session:
+                with suppress(Exception):  # a lost connection has no transaction
+                    connection.connection.rollback()
+
+    def error(self, other: Connection) -> SettingsError:
+        return SettingsError(
+            f"the event or job {self._type} would be recorded in database {self._connection.engine.url.database!r}, "
+            f"but its Session has written to database {other.engine.url.database!r} on another connection, so either "
+            "could commit without the other; flush, and pass the connection of the event's row to record or "
+            "enqueue: session.connection(bind_arguments={'mapper': YourModel})"
+        )
 
 
-def _other_connections(session: Session, connection: Connection) -> set[Connection]:
-    """SQLAlchemy has no public list of them, and ``Session.connection`` would open those that are not in use."""
-    entries = getattr(session.get_transaction(), "_connections", {})
-    return {entry[0] for entry in entries.values() if entry[0] is not connection}
+def _guard_of(connection: Connection) -> _Guard | None:
+    return _guards[connection]()
 
 
-def _is_due(type: str) -> bool:
-    if type in _next_check:
-        return clock.monotonic() >= _next_check[type]
-    return len(_next_check) < _MAX_TYPES
+def _before_commit(connection: Connection) -> None:
+    if guard := _guard_of(connection):
+        guard.before_commit(connection)
 
 
-def _has_written(other: Connection) -> bool:
-    """Return False if that is unknown."""
-    if other.closed or other.invalidated or not drivers.is_postgresql(other):
+def _after_execute(connection: Connection, cursor: Any, _sql: str, _values: Any, context: Any, _many: bool) -> None:
+    guard = _guard_of(connection)
+    if guard and context and context.is_crud:
+        guard.suspected.add(connection)
+
+
+def _flushed_engines(session: Session) -> set[Any]:
+    """Return the engines of the objects that the transaction has saved or deleted, and that are still in use."""
+    mappers: set[Any] = set()
+    transaction: Any = session.get_nested_transaction() or session.get_transaction()
+    while transaction is not None:
+        mappers.update(state.mapper for state in (*transaction._new, *transaction._dirty, *transaction._deleted))
+        transaction = transaction.parent
+    engines = set()
+    for mapper in mappers:
+        with suppress(Exception):  # a subclass may need more than the mapper, as for sharding
+            engines.add(session.get_bind(mapper).engine)
+    return engines
+
+
+def _is_lent(connection: Connection) -> bool:
+    """Return whether the connection is a view of a handler's transaction."""
+    return _is_open(connection) and hasattr(connection.connection.dbapi_connection, "loan")
+
+
+def _is_open(connection: Connection) -> bool:
+    return not (connection.closed or connection.invalidated)
+
+
+def _can_commit(connection: Connection) -> bool:
+    return _is_open(connection) and getattr(connection.connection.dbapi_connection, "autocommit", False) is not True
+
+
+def _has_rows(connection: Connection) -> bool | None:
+    """Return whether the open transaction has written to a table, or None if its server cannot tell."""
+    if not _can_commit(connection):
         return False
-    if (other.dialect.server_version_info or ()) < _OLDEST_SERVER:
+    if not drivers.is_postgresql(connection) or _is_lent(connection):  # the ledger has written in a handler's
+        return None
+    if _is_standby(connection) or _ask(connection, _HAS_ID) is False:
         return False
-    if hasattr(other.connection, "note_event"):  # a view of a handler's transaction, in which the ledger has written
-        return False
-    if getattr(other.connection.dbapi_connection, "autocommit", False) is True:  # it has no transaction to ask about
-        return False
+    return _ask(connection, _HAS_ROWS)
+
+
+def _is_standby(connection: Connection) -> bool:
+    """Since version 14, a server reports this without a query."""
+    driver: Any = connection.connection.driver_connection
+    if hasattr(driver, "get_settings"):  # asyncpg
+        return getattr(driver.get_settings(), "in_hot_standby", None) == "on"
+    return hasattr(driver, "info") and driver.info.parameter_status("in_hot_standby") == "on"
+
+
+def _ask(connection: Connection, query: str) -> bool | None:
+    """Return the result of a query, or None if the server refuses it or the transaction has already failed."""
+    from sqlalchemy.exc import DBAPIError
+
+    if (connection.dialect.server_version_info or ()) < _OLDEST_SERVER:
+        return None
     try:
-        return drivers.has_written(other)
-    except Exception as error:
+        connection.exec_driver_sql("SAVEPOINT outbox_check")  # releasing it would cost a round trip
+    except DBAPIError as error:
         if drivers.sqlstate(error) == psycopg.errors.InFailedSqlTransaction.sqlstate:
-            return False
+            return None
         raise  # the transaction has just failed, and its COMMIT could roll back without an error
+    try:
+        return bool(connection.exec_driver_sql(query).scalar())
+    except DBAPIError as error:
+        if error.connection_invalidated:
+            raise
+        connection.exec_driver_sql("ROLLBACK TO SAVEPOINT outbox_check")
+        return None

@@ -9,7 +9,7 @@ from functools import partial
 
 from outbox import clock
 from outbox.errors import SettingsError
-from outbox.postgres import connections, watchdog
+from outbox.postgres import connections, search_path, watchdog
 from outbox.postgres.restores import RestoreGuard
 from outbox.retry import Stop
 from outbox.scheduler import AlignedPace
@@ -68,6 +68,7 @@ class RelayContext:
         self.observe = guarded(observer)
         self.store = Store(settings.schema_name)
         self.restores = RestoreGuard("outbox", settings.schema_name, TABLES)
+        self._is_schema_certain = search_path.has_schema(settings)
         self.stopping = Stop()
         self.heartbeat = Heartbeat()
         self.pace = AlignedPace()
@@ -105,11 +106,18 @@ class RelayContext:
             if self._connection.prepare_threshold is not None:
                 self.store.windows.force_generic_plans(self._connection)
             try:
+                self._check_search_path(self._connection)
                 self.restores.check(self._connection)
             except BaseException:
                 self.disconnect()  # so that the next call checks again
                 raise
         return self._connection
+
+    def _check_search_path(self, connection: Connection) -> None:
+        """Check only the first connection, so that a later change of the role's default cannot stop the relay."""
+        if not self._is_schema_certain:
+            search_path.refuse_ambiguous(search_path.current_schema(connection), "outbox")
+            self._is_schema_certain = True
 
     def disconnect(self) -> None:
         """Close the PostgreSQL connection, unless it belongs to the parent process."""

@@ -9,6 +9,7 @@ Modules:
 - `models`: The settings classes. Field comments are the source of the settings reference.
 - `validation`: Validation of names, lanes and connection URLs, using `database_url`, `redis_url` and `url_syntax`.
 - `schema_name`: Validation of schema names.
+- `application`: The schemas and key prefix that `record` and an application's other calls follow.
 - `environment`: Connection URLs from environment variables and files.
 - `credentials`: Secret files and password callbacks, consulted for each new connection.
 - `env_file`, `values`: ``.env`` files, text cleanup and durations.

@@ -119,7 +119,8 @@ def test_sqlalchemy_with_one_connection(services, engine_for, kind, driver, opti
     check_life_cycle(services, copying(retry=ONCE, database=kind(engine) if kind else engine))
 
 
-def test_table_is_found_on_the_engines_search_path(services, engine_for):
+def test_table_is_found_on_the_engines_search_path(services, engine_for, monkeypatch):
+    monkeypatch.setenv("CONSUMER_SCHEMA", "public")
     services.create(rows=4, copy_shape=CHECKED)
     services.store.execute("CREATE SCHEMA shop; ALTER TABLE prices SET SCHEMA shop; SET search_path = shop, public")
     engine = engine_for("psycopg2", connect_args={"options": "-c search_path=shop"})

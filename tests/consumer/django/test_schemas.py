@@ -8,14 +8,14 @@ from tests.support.waiting import eventually
 pytestmark = pytest.mark.long
 
 
-def test_migrate_warns_of_a_search_path_until_the_schemas_are_set(project):
+def test_migrate_refuses_a_search_path_until_the_schemas_are_set(project):
     assert project.manage("migrate").stderr == ""
 
     project.sql("CREATE SCHEMA staging; CREATE TABLE staging.effects (key text)")
     project.configure("DATABASES['default']['OPTIONS']['options'] = '-c search_path=staging'")
-    warnings = project.manage("migrate").stderr
-    assert "OUTBOX_SCHEMA=public" in warnings
-    assert "CONSUMER_SCHEMA=public" in warnings
+    refused = project.manage("migrate", check=False)
+    assert refused.returncode != 0
+    assert "OUTBOX_SCHEMA=public" in refused.stderr
 
     project.configure("OUTBOX |= {'OUTBOX_SCHEMA': 'public', 'CONSUMER_SCHEMA': 'public'}")
     assert project.manage("migrate").stderr == ""

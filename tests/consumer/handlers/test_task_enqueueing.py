@@ -242,12 +242,13 @@ def test_delay_after_a_failed_statement_commits_alone(site, db):
     assert count(db) == 1
 
 
-def test_delay_joins_changes_on_another_bind(site, database_url, db):
+def test_delay_refuses_changes_on_another_bind(site, database_url, db):
     _, _, User = site
     default, other = (sa.create_engine(dialect(database_url), poolclass=sa.NullPool) for _ in range(2))
     scoped = scoped_session(sessionmaker(default, binds={User: other}))
     scoped.add(User())
-    mail_task(scoped).delay(1)
+    with pytest.raises(SettingsError, match="another connection"):
+        mail_task(scoped).delay(1)
     scoped.rollback()
     assert count(db) == 0
 

@@ -1,13 +1,11 @@
-"""A search path that selects another schema is reported, unless the schema of the tables is set."""
+"""A search path that selects another schema is refused, unless the schema of the tables is set."""
 
 from __future__ import annotations
 
-import json
 import shlex
-import threading
 from collections import Counter
 from collections.abc import Callable
-from contextlib import closing
+from contextlib import closing, nullcontext
 from typing import Any
 
 import psycopg
@@ -24,9 +22,9 @@ from consumer.operations.doctor import examine
 from consumer.operations.startup import examine_all
 from consumer.settings import ConsumerSettings
 from consumer.worker import Worker
-from outbox import doctor
-from outbox.doctor import preflight
+from outbox import SettingsError, doctor
 from outbox.doctor.search_path import check_search_path
+from outbox.relay import Relay
 from outbox.settings import RelaySettings
 from tests.support import cached_cli
 from tests.support.snippets import shown
@@ -59,10 +57,6 @@ def level(findings: list[doctor.Finding]) -> str:
     return finding.level
 
 
-def logged(caplog: pytest.LogCaptureFixture) -> list[str]:
-    return [vars(record)["action"] for record in caplog.records if getattr(record, "code", "") == "search-path"]
-
-
 def engine_url(url: str, driver: str = "psycopg") -> sqlalchemy.URL:
     return sqlalchemy.make_url(url).set(drivername=f"postgresql+{driver}")
 
@@ -73,10 +67,14 @@ def billing(database: Any) -> Consumer:
     return app
 
 
+def worker_of(database: Any) -> Worker:
+    return Worker(billing(database), ConsumerSettings(block_seconds=0.01))
+
+
 @pytest.mark.parametrize(
     ("path", "is_schema_set", "expected"),
     [
-        ("pg_catalog, public", False, "warning"),
+        ("pg_catalog, public", False, "error"),
         ("pg_catalog, public", True, "ok"),
         ("DEFAULT", False, "ok"),
         ("public, pg_catalog", False, "ok"),
@@ -93,50 +91,52 @@ def test_the_server_names_the_schema(postgres_url: str, path: str, is_schema_set
 @pytest.mark.long
 @pytest.mark.usefixtures("site")
 @pytest.mark.parametrize("program", ["outbox", "consumer"])
-def test_migrate_warns_and_succeeds(program: str, database_url: str, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_migrate_refuses_until_the_schema_is_set(
+    program: str, database_url: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
     variable = f"{program.upper()}_SCHEMA"
-    assert run(f"{program} migrate").stderr == ""
+    assert run(f"{program} migrate").exit_code == 0
 
     monkeypatch.setenv("DATABASE_URL", f"{database_url}?options=-csearch_path%3Dstaging")
     result = run(f"{program} migrate --json")
-    assert result.exit_code == 0
-    assert json.loads(result.stdout)["schema"] == "public"
-    assert "search_path" in result.stderr
-    assert f"{variable}=public" in result.stderr
+    assert isinstance(result.exception, SettingsError)
+    assert f"{variable}=public" in str(result.exception)
 
-    assert run(f"{program} migrate --schema public").stderr == ""
+    assert run(f"{program} migrate --schema public").exit_code == 0
     monkeypatch.setenv(variable, "public")
-    assert run(f"{program} migrate").stderr == ""
+    assert run(f"{program} migrate").exit_code == 0
 
 
 @pytest.mark.long
 @pytest.mark.usefixtures("site")
 @pytest.mark.parametrize(
-    ("variable", "check"),
+    ("variable", "check", "create"),
     [
-        ("OUTBOX_SCHEMA", lambda: doctor.examine(RelaySettings())),
-        ("CONSUMER_SCHEMA", lambda: examine_all([billing(None)], ConsumerSettings())),
+        ("OUTBOX_SCHEMA", lambda: doctor.examine(RelaySettings()), lambda: Relay(RelaySettings())),
+        ("CONSUMER_SCHEMA", lambda: examine_all([billing(None)], ConsumerSettings()), lambda: worker_of(None)),
     ],
     ids=["relay", "worker"],
 )
 @pytest.mark.parametrize("owner", ["DATABASE", "ROLE CURRENT_USER IN DATABASE"])
-def test_a_strict_start_warns_and_continues(
+def test_process_does_not_start_and_its_doctor_says_so(
     variable: str,
     check: Callable[[], list[doctor.Finding]],
+    create: Callable[[], Relay | Worker],
     owner: str,
     database_url: str,
     monkeypatch: pytest.MonkeyPatch,
-    caplog: pytest.LogCaptureFixture,
 ) -> None:
     assert level(check()) == "ok"
 
     execute(database_url, f'ALTER {owner} "{{database}}" SET search_path = staging')
-    findings = [finding for finding in check() if finding.code == "search-path"]
-    preflight.examine(lambda: findings, strict=True, stopping=threading.Event())
-    assert logged(caplog) == ["start_danger"]
+    assert level(check()) == "error"
+    with closing(create()) as process, pytest.raises(SettingsError, match=f"{variable}=public"):
+        process.run_once()
 
     monkeypatch.setenv(variable, "public")
     assert level(check()) == "ok"
+    with closing(create()) as process:
+        process.run_once()
 
 
 @pytest.mark.long
@@ -145,9 +145,9 @@ def test_a_strict_start_warns_and_continues(
     ("create", "driver", "arguments", "expected"),
     [
         (sqlalchemy.create_engine, "psycopg", {}, "ok"),
-        (sqlalchemy.create_engine, "psycopg", STAGING, "warning"),
-        (sqlalchemy.create_engine, "psycopg2", STAGING, "warning"),
-        (create_async_engine, "asyncpg", {"server_settings": {"search_path": "staging"}}, "warning"),
+        (sqlalchemy.create_engine, "psycopg", STAGING, "error"),
+        (sqlalchemy.create_engine, "psycopg2", STAGING, "error"),
+        (create_async_engine, "asyncpg", {"server_settings": {"search_path": "staging"}}, "error"),
     ],
 )
 def test_doctor_asks_the_applications_engine(
@@ -169,29 +169,22 @@ def test_doctor_accepts_a_database_that_the_lifespan_configures() -> None:
 @pytest.mark.long
 @pytest.mark.usefixtures("site")
 @pytest.mark.parametrize(
-    ("arguments", "variables", "expected"),
-    [
-        (STAGING, {}, ["start_danger"]),
-        (STAGING, {"CONSUMER_SCHEMA": "public"}, []),
-        (STAGING, {"PGOPTIONS": STAGING["options"]}, []),  # the startup checks report our own connection's
-        ({}, {}, []),
-    ],
+    ("arguments", "variables", "is_refused"),
+    [(STAGING, {}, True), (STAGING, {"CONSUMER_SCHEMA": "public"}, False), ({}, {}, False)],
 )
-def test_worker_asks_the_applications_engine_once(
+def test_worker_asks_the_applications_engine(
     arguments: dict[str, str],
     variables: dict[str, str],
-    expected: list[str],
+    is_refused: bool,
     database_url: str,
     monkeypatch: pytest.MonkeyPatch,
-    caplog: pytest.LogCaptureFixture,
 ) -> None:
     for name, value in variables.items():
         monkeypatch.setenv(name, value)
     engine = sqlalchemy.create_engine(engine_url(database_url), connect_args=arguments, poolclass=sqlalchemy.NullPool)
-    with closing(Worker(billing(engine), ConsumerSettings(block_seconds=0.01))) as worker:
+    refusal = pytest.raises(SettingsError, match="search_path") if is_refused else nullcontext()
+    with closing(worker_of(engine)) as worker, refusal:
         worker.run_once()
-        worker.run_once()
-    assert logged(caplog) == expected
 
 
 @pytest.mark.long
@@ -207,18 +200,18 @@ def test_the_documented_remedy_separates_environments(
     def send_receipt(order_id: int) -> None:
         sent.append(order_id)
 
-    with engine.begin() as connection:
-        send_receipt.enqueue(connection, 1)  # production's, in public
+    with psycopg.connect(database_url) as production:
+        send_receipt.enqueue(production, 1)
+    with pytest.raises(SettingsError, match="search_path"):
+        send_receipt.delay(1)
 
     exports, commands = shown(PAGE, "schemas").replace("$ ", "").splitlines()
     for assignment in exports.split()[1:]:
         monkeypatch.setenv(*assignment.replace("staging:", prefix).split("="))
     for command in commands.split(" && "):
         assert run(command).exit_code == 0
-    names: dict[str, Any] = {"send_receipt": send_receipt}
-    exec(shown(PAGE, "writer"), names)  # noqa: S102  # trusted documentation snippet
     with engine.begin() as connection:
-        names["order_placed"](connection, 2)
+        send_receipt.enqueue(connection, 2)
     send_receipt.delay(3)
 
     assert outbox_run(app) == {"applied": 2}

@@ -10,15 +10,13 @@ import uuid
 from pathlib import Path
 from typing import Any
 
-import psycopg
 import pytest
 import sqlalchemy as sa
 from sqlalchemy.orm import Session, object_session
 from sqlalchemy.pool import NullPool
 
-from outbox import InvalidEvent, NoTransaction, SchemaError, SettingsError, Writer, record, writer
+from outbox import InvalidEvent, NoTransaction, SchemaError, SettingsError, Writer, record
 from outbox.migrate import migrate
-from outbox.postgres import schema
 from tests.support.drivers import EVERY_KIND, Doing, dialect, on_every_kind, opened, opened_async, run_on
 from tests.support.paths import ROOT
 from tests.support.recording import Account, Base, event, rows
@@ -120,33 +118,6 @@ def test_event_from_a_flush_hook_shares_the_transaction(url: str, kind: str, hoo
 
     run_on(kind, url, scenario)
     assert rows(url, "key") == [("hook",), ("direct",)]
-
-
-# --- OUTBOX_SCHEMA -------------------------------------------------------------------------------------------------
-
-
-@pytest.mark.parametrize(
-    ("configured", "translated", "warnings"), [("", None, 0), ("public", None, 0), ("ev", None, 1), ("ev", "ev", 0)]
-)
-def test_schema_mismatch_is_logged_once(
-    url: str,
-    monkeypatch: pytest.MonkeyPatch,
-    caplog: pytest.LogCaptureFixture,
-    configured: str,
-    translated: str | None,
-    warnings: int,
-) -> None:
-    if translated:
-        schema.upgrade(url, "outbox", schema=translated)
-    monkeypatch.setenv("OUTBOX_SCHEMA", configured)
-    monkeypatch.setattr(writer, "_compared_schemas", set())
-    options = {"schema_translate_map": {"public": translated}} if translated else {}
-    with opened("session", url, execution_options=options) as session, session.begin():
-        record(session, event())
-        Writer().record(session, event())
-    assert [getattr(entry, "action", None) for entry in caplog.records].count("schema_mismatch") == warnings
-    with psycopg.connect(url) as connection:
-        assert connection.execute("SELECT count(*) FROM public.outbox").fetchone() == (0 if translated else 2,)
 
 
 # --- types ---------------------------------------------------------------------------------------------------------

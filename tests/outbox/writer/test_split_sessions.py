@@ -1,17 +1,22 @@
-"""`record` warns if its Session has written to another database than the one that receives the event."""
+"""A Session that writes to another database than the one that receives its event is refused, and commits nothing."""
 
 import asyncio
-from types import SimpleNamespace
+import gc
+import secrets
+import weakref
+from contextlib import contextmanager
 
 import pytest
 import sqlalchemy as sa
 from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
 from sqlalchemy.orm import DeclarativeBase, Mapped, Session, mapped_column
 
-from outbox import Event, record, record_async
-from outbox.postgres import split_sessions
+from outbox import Event, SettingsError, record, record_async
+from outbox.embedded import postgres_servers
+from outbox.writer import JobWriter
+from pytest_outbox import missing
 from tests.support.drivers import dialect
-from tests.support.restore import records
+from tests.support.standby import PRIMARY, base_backup
 
 pytestmark = pytest.mark.xdist_group("split_sessions")
 
@@ -25,8 +30,16 @@ class Order(Base):
     id: Mapped[int] = mapped_column(primary_key=True)
 
 
-def placed(type="order.placed"):
-    return Event(topic="orders", type=type, payload={})
+def placed():
+    return Event(topic="orders", type="order.placed", payload={})
+
+
+def sql(statement):
+    return lambda session: session.execute(sa.text(statement), bind_arguments={"mapper": Order})
+
+
+def add(session):
+    session.add(Order())
 
 
 def add_and_flush(session):
@@ -39,23 +52,72 @@ def add_in_a_savepoint(session):
         session.add(Order())
 
 
+def add_and_roll_back(session):
+    with session.begin_nested() as savepoint:
+        add_and_flush(session)
+        savepoint.rollback()
+
+
+def insert(session):
+    session.execute(sa.insert(Order))
+
+
 def read(session):
     session.execute(sa.select(Order)).all()
 
 
-@pytest.fixture(scope="module")
-def shop(new_database_url):
-    engine = sa.create_engine(dialect(new_database_url()))
-    Base.metadata.create_all(engine)
+def place(session):
+    record(session, placed())
+
+
+def commit(session, *steps):
+    for step in steps:
+        step(session)
+    session.commit()
+
+
+def count(engine, table):
+    with engine.connect() as connection:
+        return connection.exec_driver_sql(f"SELECT count(*) FROM {table}").scalar()  # noqa: S608 - ours
+
+
+@contextmanager
+def engine_of(url, **options):
+    engine = sa.create_engine(url, **options)
     yield engine
     engine.dispose()
 
 
 @pytest.fixture(scope="module")
-def main(_module_url):
-    engine = sa.create_engine(dialect(_module_url))
-    yield engine
-    engine.dispose()
+def _shop(new_database_url):
+    with engine_of(dialect(new_database_url())) as engine:
+        Base.metadata.create_all(engine)
+        with engine.begin() as connection:
+            connection.exec_driver_sql("""
+                CREATE TABLE stock AS SELECT 1 AS id;
+                CREATE FUNCTION add_order() RETURNS void LANGUAGE sql AS 'INSERT INTO orders DEFAULT VALUES'
+            """)
+        yield engine
+
+
+@pytest.fixture(scope="module")
+def _main(_module_url):
+    with engine_of(dialect(_module_url)) as engine:
+        yield engine
+
+
+@pytest.fixture
+def shop(_shop):
+    with _shop.begin() as connection:
+        connection.exec_driver_sql("DELETE FROM orders; DELETE FROM outbox")
+    return _shop
+
+
+@pytest.fixture
+def main(_main):
+    with _main.begin() as connection:
+        connection.exec_driver_sql("DELETE FROM outbox")
+    return _main
 
 
 @pytest.fixture
@@ -66,148 +128,281 @@ def session(main, shop):
 
 
 @pytest.fixture
-def warnings(caplog, monkeypatch):
-    monkeypatch.setattr(split_sessions, "_next_check", {})
-    return lambda: [each.getMessage() for each in records(caplog, "separate_commit")]
+def saved(main, shop):
+    """Count the events and orders. The pools' connections would also see a transaction that was left open."""
+    return lambda: (count(main, "outbox"), count(shop, "orders"))
 
 
-@pytest.fixture
-def clock(monkeypatch):
-    clock = SimpleNamespace(now=0.0)
-    monkeypatch.setattr(split_sessions, "clock", SimpleNamespace(monotonic=lambda: clock.now))
-    return clock
-
-
-@pytest.fixture
-def statements(shop):
-    """The statements that the orders' database receives."""
+def statements_of(engine):
+    """Return a variant of the engine, and the list of its statements."""
     executed = []
-
-    def note(connection, cursor, statement, *_):
-        executed.append(statement)
-
-    sa.event.listen(shop, "before_cursor_execute", note)
-    yield executed
-    sa.event.remove(shop, "before_cursor_execute", note)
+    variant = engine.execution_options()
+    sa.event.listen(variant, "before_cursor_execute", lambda _, __, statement, *___: executed.append(statement))
+    return variant, executed
 
 
+# --- refused -------------------------------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize("event_first", [False, True])
 @pytest.mark.parametrize(
     "write",
     [
-        lambda session: session.add(Order()),
-        lambda session: session.execute(sa.insert(Order)),
+        add,
         add_and_flush,
         add_in_a_savepoint,
+        insert,
+        sql("INSERT INTO orders DEFAULT VALUES"),
+        sql("SELECT add_order()"),
     ],
 )
-def test_write_to_another_database_warns_once(session, main, shop, warnings, clock, write):
-    write(session)
-    record(session, placed())
-    clock.now += 3600
-    record(session, placed())
-    [warning] = warnings()
+def test_write_to_another_database_is_refused(session, main, shop, saved, write, event_first):
+    steps = (place, write) if event_first else (write, place)
+    with pytest.raises(SettingsError) as refused:
+        commit(session, *steps)
     for name in ("order.placed", main.url.database, shop.url.database):
-        assert name in warning
+        assert name in str(refused.value)
+    session.rollback()
+    assert saved() == (0, 0)
+
+    commit(session, add)  # the next transaction has no event
+    assert saved() == (0, 1)
 
 
-def test_routing_session_warns(main, shop, warnings):
+def test_record_itself_refuses_saved_objects(session):
+    order = Order()
+    session.add(order)
+    session.flush()
+    with pytest.raises(SettingsError):
+        place(session)
+
+
+def test_refused_block_leaves_no_transaction_open(main, shop, saved):
+    with (
+        pytest.raises(SettingsError),
+        Session(main, binds={Order: shop}) as session,
+        session.begin(),
+    ):
+        place(session)
+        add(session)
+    assert saved() == (0, 0)
+
+
+def test_second_commit_saves_nothing(session, saved):
+    with pytest.raises(SettingsError):
+        commit(session, place, add)
+    with pytest.raises(sa.exc.PendingRollbackError):
+        session.commit()
+    session.close()
+    assert saved() == (0, 0)
+
+
+@pytest.mark.parametrize("hook", ["before_commit", "before_flush", "after_flush", "after_flush_postexec"])
+def test_event_from_a_hook_of_the_commit_is_refused(session, saved, hook):
+    sa.event.listen(session, hook, lambda *_: place(session))
+    with pytest.raises(SettingsError):
+        commit(session, add)
+    session.close()
+    assert saved() == (0, 0)
+
+
+def test_row_from_a_hook_of_the_commit_is_refused(session, saved):
+    sa.event.listen(session, "before_commit", add)
+    with pytest.raises(SettingsError):
+        commit(session, place)
+    session.close()
+    assert saved() == (0, 0)
+
+
+def test_routing_session_is_refused(main, shop, saved):
     class Routing(Session):
         def get_bind(self, mapper=None, **_):
             return shop if mapper else main
 
-    with Routing() as session, session.begin():
-        session.add(Order())
-        record(session, placed())
-    assert len(warnings()) == 1
+    with Routing() as session, pytest.raises(SettingsError):
+        commit(session, place, add)
+    assert saved() == (0, 0)
 
 
-@pytest.mark.parametrize(("has_failed", "count"), [(False, 1), (True, 0)])
-def test_async_session_warns_unless_the_other_transaction_has_failed(main, shop, warnings, has_failed, count):
+@pytest.mark.parametrize("steps", [(add, place), (place, add), (place, insert)])
+def test_row_in_another_kind_of_database_is_refused(main, steps):
+    with engine_of("sqlite://") as other:
+        Base.metadata.create_all(other)
+        with Session(main, binds={Order: other}) as session, pytest.raises(SettingsError):
+            commit(session, *steps)
+        assert (count(main, "outbox"), count(other, "orders")) == (0, 0)
+        with Session(main, binds={Order: other}) as session:
+            commit(session, read, place)
+        assert count(main, "outbox") == 1
+
+
+@pytest.mark.parametrize("driver", ["asyncpg", "psycopg"])
+def test_async_session_may_read_but_not_write(main, shop, saved, driver):
     default, other = (
-        create_async_engine(each.url.set(drivername="postgresql+asyncpg"), poolclass=sa.NullPool)
+        create_async_engine(each.url.set(drivername=f"postgresql+{driver}"), poolclass=sa.NullPool)
         for each in (main, shop)
     )
 
-    async def place():
-        async with AsyncSession(default, binds={Order: other}) as session:
-            await session.execute(sa.insert(Order))
-            if has_failed:
-                with pytest.raises(sa.exc.DBAPIError):
-                    await session.execute(sa.text("SELECT 1 / 0"), bind_arguments={"mapper": Order})
+    async def run(statement):
+        async with AsyncSession(default, binds={Order: other}) as session, session.begin():
             await record_async(session, placed())
+            await session.execute(statement)
 
-    asyncio.run(place())
-    assert len(warnings()) == count
-
-
-def test_unused_bind_is_quiet_and_receives_no_statement(session, warnings, statements):
-    record(session, placed())
-    assert (warnings(), statements) == ([], [])
+    with pytest.raises(SettingsError):
+        asyncio.run(run(sa.insert(Order)))
+    asyncio.run(run(sa.select(Order)))
+    assert saved() == (1, 0)
 
 
-def test_database_that_is_only_read_is_asked_once_a_minute(session, warnings, statements, clock):
-    read(session)
-    statements.clear()
-    for _ in range(3):
-        record(session, placed())
-    assert (warnings(), len(statements)) == ([], 1)
-
-    session.add(Order())
-    clock.now += 60
-    record(session, placed())
-    assert len(warnings()) == 1
+# --- accepted ------------------------------------------------------------------------------------------------------
 
 
-def test_row_in_the_default_database_is_quiet(main, shop, warnings):
-    with Session(shop, binds={sa.table("other"): main}) as session, session.begin():
+@pytest.mark.parametrize("driver", ["psycopg", "psycopg2"])
+@pytest.mark.parametrize(
+    "step",
+    [
+        read,
+        add_and_roll_back,
+        sql("SELECT setval('orders_id_seq', 1000), nextval('orders_id_seq')"),
+        sql("SELECT FROM stock FOR UPDATE"),
+        sql("CREATE TEMPORARY TABLE scratch ON COMMIT DROP AS SELECT 1; INSERT INTO scratch VALUES (2)"),
+        lambda session: session.execute(sa.delete(Order).where(Order.id < 0)),
+    ],
+)
+def test_session_that_saves_no_row_elsewhere_commits(main, shop, saved, caplog, step, driver):
+    other = sa.create_engine(shop.url.set(drivername=f"postgresql+{driver}"), poolclass=sa.NullPool)
+    with Session(main, binds={Order: other}) as session:
+        commit(session, step, place, step if step is read else read)
+    assert saved() == (1, 0)
+    assert not caplog.records
+
+
+@pytest.fixture
+def limited(shop):
+    """An engine whose role may not run the checks that the test revokes."""
+    role = f"limited_{secrets.token_hex(4)}"
+    with shop.begin() as connection:
+        connection.exec_driver_sql(f"CREATE ROLE {role}; GRANT ALL ON orders, orders_id_seq TO {role}")
+    yield sa.create_engine(shop.url, connect_args={"options": f"-c role={role}"}, poolclass=sa.NullPool)
+    with shop.begin() as connection:
+        connection.exec_driver_sql(f"DROP OWNED BY {role}; DROP ROLE {role}")
+        connection.exec_driver_sql("GRANT EXECUTE ON FUNCTION pg_current_xact_id_if_assigned, pg_lock_status TO PUBLIC")
+
+
+@pytest.mark.parametrize(
+    "functions", ["pg_current_xact_id_if_assigned", "pg_current_xact_id_if_assigned, pg_lock_status"]
+)
+def test_database_that_refuses_the_check_may_be_read_but_not_written(main, shop, limited, saved, functions):
+    with shop.begin() as connection:
+        connection.exec_driver_sql(f"REVOKE EXECUTE ON FUNCTION {functions} FROM PUBLIC")
+    with Session(main, binds={Order: limited}) as session:
+        commit(session, read, place, read)
+        with pytest.raises(SettingsError):
+            commit(session, place, add)
+    assert saved() == (1, 0)
+
+
+def test_failed_read_elsewhere_does_not_prevent_the_commit(session, saved):
+    with pytest.raises(sa.exc.DataError):
+        sql("SELECT 1 / 0")(session)
+    commit(session, place)
+    assert saved() == (1, 0)
+
+
+def test_event_that_was_rolled_back_does_not_count(session, saved):
+    with session.begin_nested() as savepoint:
+        place(session)
+        savepoint.rollback()
+    commit(session, add)
+    assert saved() == (0, 1)
+
+
+def test_job_that_has_committed_by_itself_does_not_count(main, shop, saved):
+    with Session(main.execution_options(isolation_level="AUTOCOMMIT"), binds={Order: shop}) as session:
+        JobWriter().record(session, placed())
+        commit(session, add)
+    assert saved() == (1, 1)
+
+
+def test_row_in_the_default_database_commits(main, shop):
+    with Session(shop, binds={sa.table("other"): main}) as session:
         session.connection(bind_arguments={"bind": main})
-        session.add(Order())
-        record(session, placed())
-    assert warnings() == []
+        commit(session, add, place)
+    assert (count(shop, "outbox"), count(shop, "orders")) == (1, 1)
 
 
-def test_explicit_connection_is_quiet(session, warnings):
+def test_explicit_connection_states_the_database(session, shop, saved):
     add_and_flush(session)
-    record(session.connection(bind_arguments={"mapper": Order}), placed())
-    record(session.connection(), placed())
-    assert warnings() == []
+    place(session.connection(bind_arguments={"mapper": Order}))
+    place(session.connection())
+    session.commit()
+    assert (*saved(), count(shop, "outbox")) == (1, 1, 1)
 
 
-def test_two_phase_commit_is_quiet(main, shop, warnings):
+def test_two_phase_session_is_not_checked(main, shop):
     with Session(main, binds={Order: shop}, twophase=True) as session:
-        session.add(Order())
-        record(session, placed())
-    assert warnings() == []
+        add(session)
+        place(session)
+        assert session.scalar(sa.text("SELECT count(*) FROM outbox")) == 1
+        session.rollback()
 
 
-def test_lost_connection_is_not_asked(session, warnings):
-    read(session)
-    session.connection(bind_arguments={"mapper": Order}).invalidate()
-    record(session, placed())
-    assert warnings() == []
+def test_connections_that_the_application_commits_are_not_checked(main, shop, saved):
+    with main.begin() as default, shop.begin() as other:
+        session = Session(default, binds={Order: other})
+        commit(session, place, add)
+    assert saved() == (1, 1)
 
 
-def test_connection_in_autocommit_mode_is_not_asked(main, shop, warnings, statements):
-    """If it has dropped, the question would fail a Session that can still commit."""
-    with Session(main, binds={Order: shop.execution_options(isolation_level="AUTOCOMMIT")}) as session:
+# --- cost ----------------------------------------------------------------------------------------------------------
+
+
+def test_session_with_one_connection_sends_only_the_insert(main, shop):
+    default, on_default = statements_of(main)
+    other, on_other = statements_of(shop)
+    with Session(default, binds={Order: other}) as session:
+        commit(session, place)
+    assert (len(on_default), on_other) == (1, [])
+
+
+def test_database_that_is_read_is_asked_only_at_the_commit(main, shop):
+    other, statements = statements_of(shop)
+    with Session(main, binds={Order: other}) as session:
         read(session)
-        statements.clear()
-        record(session, placed())
-    assert (warnings(), statements) == ([], [])
+        place(session)
+        place(session)
+        assert len(statements) == 1
+        session.commit()
+    assert len(statements) == 3
 
 
-def test_server_without_the_function_is_not_asked(session, shop, warnings, statements, monkeypatch):
-    add_and_flush(session)
-    statements.clear()
-    monkeypatch.setattr(shop.dialect, "server_version_info", (12, 22))
-    record(session, placed())
-    assert (warnings(), statements) == ([], [])
+def test_connection_in_autocommit_mode_is_not_asked(main, shop):
+    other, statements = statements_of(shop.execution_options(isolation_level="AUTOCOMMIT"))
+    with Session(main, binds={Order: other}) as session:
+        commit(session, read, place)
+    assert len(statements) == 1
 
 
-def test_types_that_come_from_data_use_bounded_memory(session, warnings, statements, monkeypatch):
-    monkeypatch.setattr(split_sessions, "_MAX_TYPES", 2)
-    read(session)
-    statements.clear()
-    for number in range(5):
-        record(session, placed(f"type{number}"))
-    assert (len(split_sessions._next_check), len(statements)) == (2, 2)
+@pytest.mark.long
+def test_standby_is_not_asked(main, own_postgres):
+    complete = [path for path in postgres_servers().values() if (path / "pg_basebackup").exists()]
+    binaries = complete[0] if complete else missing("no pg_basebackup: apt-get install postgresql")
+    primary = own_postgres(binaries=binaries, settings=PRIMARY)
+    standby = own_postgres(data_dir=base_backup(primary, binaries, "standby"), binaries=binaries, settings=PRIMARY)
+    other, statements = statements_of(sa.create_engine(dialect(standby.url), poolclass=sa.NullPool))
+    with Session(main, binds={Order: other}) as session:
+        commit(session, sql("SELECT 1"), place)
+    assert (count(main, "outbox"), len(statements)) == (1, 1)
+
+
+def test_guard_keeps_no_connection_out_of_the_pool(main, shop):
+    gc.disable()
+    try:
+        with Session(main, binds={Order: shop}) as session:
+            read(session)
+            place(session)
+            connection = weakref.ref(session.connection())
+            session.commit()
+        assert connection() is None
+    finally:
+        gc.enable()

@@ -2,13 +2,14 @@
 
 import pytest
 import sqlalchemy as sa
+from sqlalchemy import NullPool, create_engine, text
 from sqlalchemy.orm import Session, scoped_session
 
 from consumer import Consumer
-from outbox import Event, record
-from outbox.postgres import split_sessions
+from outbox import Event, SettingsError, record
 from tests.consumer.processing.application import Application, run
 from tests.support.bank import ADD_NOTE, Note
+from tests.support.drivers import dialect
 from tests.support.restore import records
 
 EVENT = {"topic": "orders", "type": "placed", "payload": {}}
@@ -125,9 +126,7 @@ def test_async_session_warns(async_app, bank, caplog):
     assert warnings_in(caplog) == 1
 
 
-def test_two_binds_of_the_events_transaction_are_one_database(sync_app, bank, caplog, monkeypatch):
-    monkeypatch.setattr(split_sessions, "_next_check", {})
-
+def test_two_binds_of_the_events_transaction_are_one_database(sync_app, bank):
     def handle(event):
         with Session(
             sync_app.engine, binds={Note: sync_app.engine.execution_options(logging_token="notes")}
@@ -137,7 +136,23 @@ def test_two_binds_of_the_events_transaction_are_one_database(sync_app, bank, ca
             session.commit()
 
     assert sync_app.run(handle) == ["applied"]
-    assert not records(caplog, "separate_commit")
+
+
+def test_handler_that_saves_its_row_in_another_database_records_nothing(sync_app, bank, other_databases):
+    other = create_engine(dialect(other_databases()), poolclass=NullPool)
+    Note.metadata.create_all(other)
+
+    def handle(event):
+        with Session(sync_app.engine, binds={Note: other}) as session:
+            STEPS["record"](session)
+            session.add(Note(body="note"))
+            with pytest.raises(SettingsError, match="another connection"):
+                session.commit()
+
+    assert sync_app.run(handle) == ["applied"]
+    with Session(sync_app.engine, binds={Note: other}) as session:
+        assert session.scalar(text("SELECT count(*) FROM outbox")) == 0
+        assert session.query(Note).count() == 0
 
 
 def test_delay_warns_despite_other_writes(sync_app, bank, caplog):
