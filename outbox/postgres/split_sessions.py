@@ -91,11 +91,12 @@ class _Guard(dict[Any, Any]):
         return {entry[0] for entry in self.values() if entry[0] is not self._connection}
 
     def _listen(self, connection: Connection) -> None:
-        from sqlalchemy import event
+        """In SQLAlchemy 2.0.30, ``event.listen`` rejects the connections of ``engine.execution_options()``."""
+        from sqlalchemy.event.registry import _EventKey
 
         if connection not in _guards:
-            event.listen(connection, "commit", _before_commit)
-            event.listen(connection, "after_cursor_execute", _after_execute)
+            _EventKey(connection, "commit", _before_commit, connection).listen()
+            _EventKey(connection, "after_cursor_execute", _after_execute, connection).listen()
         _guards[connection] = weakref.ref(self)
 
     def find_writer(self, *, suspected_only: bool = False) -> Connection | None:

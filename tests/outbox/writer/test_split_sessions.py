@@ -133,10 +133,10 @@ def saved(main, shop):
     return lambda: (count(main, "outbox"), count(shop, "orders"))
 
 
-def statements_of(engine):
+def statements_of(engine, **options):
     """Return a variant of the engine, and the list of its statements."""
     executed = []
-    variant = engine.execution_options()
+    variant = engine.execution_options(**options)
     sa.event.listen(variant, "before_cursor_execute", lambda _, __, statement, *___: executed.append(statement))
     return variant, executed
 
@@ -377,7 +377,7 @@ def test_database_that_is_read_is_asked_only_at_the_commit(main, shop):
 
 
 def test_connection_in_autocommit_mode_is_not_asked(main, shop):
-    other, statements = statements_of(shop.execution_options(isolation_level="AUTOCOMMIT"))
+    other, statements = statements_of(shop, isolation_level="AUTOCOMMIT")
     with Session(main, binds={Order: other}) as session:
         commit(session, read, place)
     assert len(statements) == 1
