@@ -7,7 +7,8 @@
 - `drivers`: Access to the caller's transaction.
 - `discarded`: The error for events that follow the last commit of a Session or Connection.
 - `sqlalchemy_endings`: The commits and closes that SQLAlchemy does not report.
-- `split_sessions`: The warning about an event in another database than its Session's writes.
+- `split_sessions`: The refusal of a Session whose event and rows are in different databases.
+- `search_path`: The refusal of a search path that makes the tables' schema ambiguous.
 - `schema`: The migration runner and revision checks.
 - `schema_files`: The tables of the schema files, as SQLAlchemy metadata.
 - `restores`: Waiting while a dump is restored over the tables.
