@@ -187,7 +187,7 @@ def place_call(
         held_calls.join_transaction(session)  # they are earlier
         join(caller)
     elif _may_write_in_request(session):
-        JobWriter("public").check(job)
+        JobWriter().check(job)
         held_calls.hold(session, join, prepare_alone(session))
     else:
         prepare_alone(session)()
