@@ -19,6 +19,7 @@ from sqlalchemy.util import ThreadLocalRegistry
 from consumer.handlers import separate_commit
 from consumer.ledger import admission
 from outbox.envelope import RUN_AT, Envelope, Job, rfc3339
+from outbox.envelope.context import with_context
 from outbox.envelope.validation import check_run_at, check_text, key_text
 from outbox.errors import InvalidEvent, SchemaError, SettingsError
 from outbox.postgres import drivers
@@ -99,11 +100,12 @@ def _writer(consumer: str, job: Job, is_delay: bool) -> Iterator[JobWriter]:
     A plain ``enqueue`` writes to the same outbox as `outbox.record`. The other calls have no form that takes an
     `outbox.Writer`, so they use the configured outbox.
     """
-    if (key := job.headers.get(admission.UNIQUE)) is None:
+    if admission.UNIQUE not in job.headers:
         yield JobWriter(configured_schema("OUTBOX_SCHEMA") if is_delay else "public")
         return
     outbox_schema, schema = configured_schema("OUTBOX_SCHEMA"), configured_schema("CONSUMER_SCHEMA")
     headers = job.all_headers
+    key = admission.unique_key(with_context(job).headers)
     values = consumer, job.type, key, str(job.id), headers.get(RUN_AT), headers.get(admission.EXPIRES)
     try:
         yield JobWriter(outbox_schema, admission.insert_call(schema), values)

@@ -187,8 +187,9 @@ class Task(Generic[P, R]):
             run_at, priority, id: See `outbox.Job`.
             queue: Another of the consumer's queues.
             expires: No attempt starts after this time, by PostgreSQL's clock. A timedelta counts from the call.
-            unique: A key of up to 200 characters. Of this task's waiting calls with that key, only one runs: the first
-                that a worker starts or, with `run_at`, the last that was made.
+            unique: A key of up to 200 characters. Of this task's waiting calls with that key and the same context,
+                apart from ``correlationid``, only one runs: the first that a worker starts or, with `run_at`, the last
+                that was made.
             headers: Text for ``around`` and `current_job`, such as a tenant's ID. It is added to earlier headers.
 
         Raises:

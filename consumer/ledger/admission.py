@@ -14,11 +14,16 @@ Invariants:
   superseded call keeps its own row until it is due, which may be after its ledger row has expired.
 * A key's oldest failure keeps its ``message_failures`` row after its job has become stale, so that monitoring sees the
   failure's age. The row is leased like a retry, and deleted once a call of the key has succeeded or none is left.
+* A row's key includes its call's scope, and the job's header does not. A job whose row has another key runs alone. That
+  is the case for a call with a scope if either its producer or its worker is of release 0.8.0.
 * Producers only insert, and their rows never conflict, so they wait for nobody. Workers take turns per key.
 """
 
 from __future__ import annotations
 
+import hashlib
+import json
+from collections.abc import Mapping
 from datetime import datetime, timedelta
 from typing import Final
 
@@ -26,6 +31,7 @@ from consumer.ledger.key_backlog import lock_id
 from consumer.ledger.retries import POSTPONED
 from consumer.ledger.statements import Connection, ConsumerQueries, qualify
 from outbox.envelope import Envelope, is_queue
+from outbox.envelope.scope import scope_of
 from outbox.envelope.validation import to_utc
 from outbox.errors import InvalidEvent
 from outbox.loggers import Logger
@@ -43,6 +49,20 @@ _RECHECK = timedelta(seconds=10)
 def needs_admission(event: Envelope) -> bool:
     """Return whether `Admission.refuse` must precede every call of this job's handler."""
     return (UNIQUE in event.headers or EXPIRES in event.headers) and is_queue(event.topic)
+
+
+def unique_key(headers: Mapping[str, str]) -> str | None:
+    """Return the key that a job has in ``consumer_unique_calls``, or None if the job is not unique.
+
+    The scope is added as a digest, because it can exceed the size of an index entry. The separator is a control
+    character, which no application's key contains.
+    """
+    key = headers.get(UNIQUE)
+    scope = scope_of(headers)
+    if key is None or not scope:
+        return key
+    digest = hashlib.sha256(json.dumps(scope).encode()).hexdigest()
+    return f"{key}\t{digest}"
 
 
 def insert_call(schema: str) -> str:
@@ -154,7 +174,7 @@ class Admission(ConsumerQueries):
         Takes the key's advisory lock, and locks the ledger rows of stale jobs in ID order. Uses the primary keys,
         consumer_unique_calls_waiting and message_failures_event. Skips the locked retries of replaced calls.
         """
-        key = event.headers.get(UNIQUE)
+        key = unique_key(event.headers)
         # Keys of `Order.KEY` belong to topics, so they do not share these locks: a consumer has topics or queues.
         lock = lock_id(self.schema, self.consumer, (event.type, key or event.id.hex))
         [(decision, outcome, is_known, has_retry)] = self._transact(

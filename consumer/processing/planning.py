@@ -7,9 +7,10 @@ from collections.abc import Sequence
 
 from consumer.ledger import Entity, OrderingKey
 from consumer.processing.outcomes import CALLED, SET_ASIDE, Item
+from outbox.envelope.scope import ContextScope, scope_of
 
 Unit = list[Item]
-_BatchId = tuple[int, str]
+_BatchId = tuple[int, str, ContextScope]
 
 
 class Part(Unit):
@@ -37,8 +38,9 @@ def has_handler(unit: Unit) -> bool:
 def plan(items: Sequence[Item]) -> list[Unit]:
     """Return the units in execution order.
 
-    Each event is its own unit, in stream order, except that the events of an `on_batch` handler accumulate. A batch
-    runs at the end, or just before another event that has one of its keys, so every key keeps its order.
+    Each event is its own unit, in stream order, except that the events of an `on_batch` handler accumulate, in one
+    batch for each scope. A batch runs at the end, or just before another event that has one of its keys, so every key
+    keeps its order.
     Jobs that have succeeded without a transaction are recorded together, first. A key's consecutive events that are
     set aside form one unit.
     """
@@ -64,9 +66,11 @@ def plan(items: Sequence[Item]) -> list[Unit]:
             units.append([item])
             continue
         # Versions are compared per type, so an ordered catch-all handler gets one type at a time. A kept copy gets
-        # both of its types together.
-        assert item.handler is not None
-        batch_id = id(item.handler.copy or item.handler), event.type if item.entity else ""
+        # both of its types together, and every scope, because it calls no function of the application.
+        handler = item.handler
+        assert handler is not None
+        scope = () if handler.copy else scope_of(event.headers)
+        batch_id = id(handler.copy or handler), event.type if item.entity else "", scope
         if event.key is not None and batch_of_key.get(event.key, batch_id) != batch_id:
             batch = batches.pop(batch_of_key[event.key])
             for member in batch:

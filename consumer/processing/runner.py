@@ -32,6 +32,7 @@ from consumer.processing.transactions import Invocation, Transactions
 from consumer.processing.unit_queue import UnitQueue
 from outbox import clock
 from outbox.envelope.context import RestoredContext
+from outbox.envelope.scope import scope_headers
 from outbox.errors import DatabaseUnavailable, SettingsError
 from outbox.telemetry.tracing import HandlerSpan, is_traced
 
@@ -188,7 +189,9 @@ class UnitRunner:
         events = [item.event for item in running if item.event]
         overdue = partial(self._callbacks.overdue, running)
         span = HandlerSpan(consumer.name, events, errors.for_span) if self._is_traced else _NO_SPAN
-        headers = {} if handler.batch else events[0].headers  # the events of a batch differ in their contexts
+        headers = events[0].headers
+        if handler.batch:  # its events share only their scope
+            headers = scope_headers(headers)
         with span, RestoredContext(headers):
             running[0].result = invocation.call(events, overdue, is_job=consumer.has_queues)
 

@@ -1,0 +1,38 @@
+"""The scope of an event: its context without ``correlationid``.
+
+Work is merged, into a batch or a unique call, only within one scope. Any other value may select a tenant, so it counts.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from functools import lru_cache
+from typing import Final
+
+from outbox.envelope.context import CONTEXT_HEADER, context_of
+
+#: It differs for each request, so nothing could be merged if it counted.
+_CORRELATION_ID: Final = "correlationid"
+
+#: Pairs of a name and a value, sorted by name.
+ContextScope = tuple[tuple[str, str], ...]
+
+
+def scope_of(headers: Mapping[str, str]) -> ContextScope:
+    """Return the scope that headers carry. This runs for each event of a batch, so it does not validate the values."""
+    listed = headers.get(CONTEXT_HEADER)
+    if not listed:
+        return ()
+    return tuple([(name, headers[name]) for name in _scope_names(listed) if name in headers])
+
+
+def scope_headers(headers: Mapping[str, str]) -> dict[str, str]:
+    """Return headers whose context is the scope of `headers`."""
+    return {name: value for name, value in headers.items() if name != _CORRELATION_ID}
+
+
+@lru_cache(maxsize=256)
+def _scope_names(listed: str) -> tuple[str, ...]:
+    headers = dict.fromkeys(listed.split(","), "")
+    headers[CONTEXT_HEADER] = listed
+    return tuple(sorted(context_of(scope_headers(headers))))
