@@ -110,12 +110,17 @@ def _by_position(event: Envelope) -> tuple[int, str]:
 
 
 class Form(NamedTuple):
-    """A handler, the method of `Consumer` that registers it with its options, and the consumer's ``database``."""
+    """A handler, the method of `Consumer` that registers it with its options, and the consumer's ``database``.
+
+    Attributes:
+        tenants: How many take turns in the events' context. With 0, the events have no context.
+    """
 
     method: str
     handler: Callable[..., object]
     options: dict[str, bool]
     database: Any = None
+    tenants: int = 0
 
 
 _SYNC = service.SessionLocal
@@ -130,6 +135,8 @@ FORMS = {
     "database, Execute": Form("on", returning_execute, {}, _SYNC),
     "database, raw Execute": Form("on", returning_raw_execute, _RAW, _SYNC),
     "database, on_batch": Form("on_batch", batch, _RAW, _SYNC),
+    "database, on_batch, 1 tenant": Form("on_batch", batch, _RAW, _SYNC, tenants=1),
+    "database, on_batch, 100 tenants": Form("on_batch", batch, _RAW, _SYNC, tenants=100),
     "database, f(job)": Form("job", opening_session, {"transaction": True}, _SYNC),
     "database, f(job) without a transaction": Form("job", opening_session, {"transaction": False}, _SYNC),
     "database, task": Form("task", task, {}, _SYNC),
@@ -158,10 +165,15 @@ def _consumer(topic: str, form: Form) -> Consumer:
     return consumer
 
 
-def _event(topic: str, form: Form, payload: dict[str, Any]) -> Event:
+def _event(topic: str, form: Form, number: int, payload: dict[str, Any]) -> Event:
     if form.method in ("job", "task"):
         return Job(queue=topic, type=_TYPE, payload=payload)
-    return Event(topic=topic, type=_TYPE, payload=payload)
+    headers = {}
+    if form.tenants:  # as `context.bind` would record them, but in one statement for all tenants
+        headers["tenant"] = f"tenant-{number % form.tenants}"
+        headers["correlationid"] = f"request-{number}"
+        headers["outboxcontext"] = "correlationid,tenant"
+    return Event(topic=topic, type=_TYPE, payload=payload, headers=headers)
 
 
 def _fill(db: psycopg.Connection[Any], relay: Relay, topic: str, form: Form, load: Load) -> int:
@@ -171,7 +183,7 @@ def _fill(db: psycopg.Connection[Any], relay: Relay, topic: str, form: Form, loa
         count *= _BATCH_SCALE
     note = "x" * load.note_bytes
     payloads = [{"wallet_id": each, "statements": load.statements, "note": note} for each, _, _ in wallet.jobs(count)]
-    events = [_event(topic, form, payload) for payload in payloads]
+    events = [_event(topic, form, number, payload) for number, payload in enumerate(payloads)]
     with db.transaction():
         for start in range(0, count, load.events):
             record(db, *events[start : start + load.events])
