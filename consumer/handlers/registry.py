@@ -183,6 +183,7 @@ class Consumer(Definition):
         The events, a ``list[Envelope[Payment]]``, share one transaction and its row locks. They are sorted by key, each
         key in stream order. A failed batch is rolled back and retried in halves, to isolate the failing events.
         After an error in `Retry.retry_on`, one event is tried alone first. If it fails too, the whole batch waits.
+        A batch's events have the same context, apart from ``correlationid``, and the call runs with it bound.
 
         Raises:
             SettingsError: As for `on`, or the order is `Order.KEY` or `Order.NEXT`, where a failure blocks its key.

@@ -1,5 +1,6 @@
 """Tasks that are unique while pending or that expire, with a relay and workers."""
 
+import random
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
 from datetime import UTC, datetime, timedelta
@@ -16,7 +17,7 @@ from consumer.processing.outcomes import LOCKED, Item
 from consumer.processing.processor import Processor
 from consumer.settings import ConsumerSettings
 from consumer.worker import Worker
-from outbox import Job
+from outbox import Job, context
 from tests.support.drivers import dialect
 from tests.support.job_commands import JobCommands
 from tests.support.proxy import Proxy, port_of, through
@@ -100,6 +101,46 @@ def test_one_waiting_call_of_each_key_runs(site):
     assert site.finish(*ids) == ["applied", "stale", "applied", "applied", "stale"]
     assert site.ran == [1, 3, 4]
     assert site.jobs.lists.job("mail", ids[1]).status == "cancelled"
+
+
+@pytest.mark.long
+@pytest.mark.parametrize(("run_at", "expected"), [(None, [0, 1, 2]), (NOW, [3, 4, 5])])
+def test_calls_are_merged_only_within_their_scope(plain, run_at, expected):
+    ids = []
+    for number, tenant in enumerate(["acme", None, "zenith"] * 2):
+        with context.bind(tenant=tenant, correlationid=number):
+            ids.append(plain.call(number, run_at=run_at))
+    plain.finish(*ids)
+    assert sorted(plain.ran) == expected
+    assert ("key",) in plain.db.execute("SELECT key FROM consumer_unique_calls").fetchall()
+
+
+@pytest.mark.long
+def test_scope_has_the_header_that_replaces_a_bound_value(plain):
+    with context.bind(tenant="acme"):
+        ids = [plain.call(1), plain.call(2, headers={"tenant": "zenith"})]
+    with context.bind(tenant="zenith"):
+        ids.append(plain.call(3))
+    assert plain.finish(*ids) == ["applied", "applied", "stale"]
+
+
+@pytest.mark.long
+def test_longest_key_with_a_large_scope(plain):
+    rng = random.Random(0)  # PostgreSQL would compress repeated text
+    with context.bind(**{f"name{number}": rng.randbytes(512).hex() for number in range(20)}):
+        ids = [plain.call(number, unique="\N{BANK}" * 200) for number in range(2)]
+    assert plain.finish(*ids) == ["applied", "stale"]
+
+
+@pytest.mark.long
+def test_calls_that_were_stored_without_their_scope_all_run(plain, caplog):
+    ids = []
+    for number, tenant in enumerate(["acme", "zenith"]):
+        with context.bind(tenant=tenant):
+            ids.append(plain.call(number))
+    plain.db.execute("UPDATE consumer_unique_calls SET key = 'key'")  # as in 0.8.0
+    assert plain.finish(*ids) == ["applied", "applied"]
+    assert not actions(caplog, "unique_call_missing")
 
 
 @pytest.mark.long

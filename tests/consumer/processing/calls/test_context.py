@@ -105,19 +105,70 @@ def test_context_survives_a_retry_a_dead_letter_and_a_requeue(bank, driver, capl
         assert '"event_context": {"tenant": "100%s"}' in JsonFormatter().format(failure)
 
 
-def test_batch_has_no_context_but_its_dead_letter_callback_has():
+def test_batch_has_its_scope_and_its_dead_letter_callback_has_the_whole_context():
     consumer = Consumer("bank", topics=["bank"])
     seen = []
 
     @consumer.on_batch("placed")
     def reject(events):
-        seen.append((context.get("tenant"), events[0].headers["tenant"]))
+        seen.append((context.get("tenant"), context.get("correlationid")))
         raise Reject("no")
 
-    consumer.on_dead(lambda *_: seen.append(context.get("tenant")))
-    with context.bind(tenant="acme"):
+    consumer.on_dead(lambda *_: seen.append((context.get("tenant"), context.get("correlationid"))))
+    with context.bind(tenant="acme", correlationid="request"):
         Rehearsal(consumer).deliver(event(), times=1, strict=False)
-    assert seen == [(None, "acme"), "acme"]
+    assert seen == [("acme", None), ("acme", "request")]
+
+
+@pytest.mark.parametrize("driver", ["own", "psycopg"])
+def test_batch_holds_one_scope_when_it_is_split_and_retried(bank, driver):
+    consumer = consumer_on(bank, driver)
+    wrapped = []
+    calls = []
+    failing = {0, 2}
+
+    @consumer.around
+    def wrap(*_):
+        wrapped.append(context.get("tenant"))
+        yield
+
+    @consumer.on_batch("placed")
+    def handle(events, session):
+        numbers = [each.payload for each in events]
+        calls.append((context.get("tenant"), numbers))
+        if failing.intersection(numbers):
+            raise ValueError
+        record(session, event("billed"))
+
+    delivered = []
+    for number, tenant in enumerate(TENANTS * 2):
+        with context.bind(tenant=tenant, correlationid=number):
+            fields = stream_fields(Event(topic="bank", type="placed", payload=number))
+        delivered.append(Delivery("bank", "1-0", fields))
+    worker = processor(bank, consumer)
+    worker.process(delivered)
+    failing.clear()
+    assert bank.retry(worker) == ["applied"] * 2
+    assert calls[:7] == [
+        ("acme", [0, 3]), ("acme", [0]), ("acme", [3]), (None, [1, 4]), ("zenith", [2, 5]), ("zenith", [2]),
+        ("zenith", [5]),
+    ]  # fmt: skip
+    assert sorted(calls[7:]) == [("acme", [0]), ("zenith", [2])]
+    assert wrapped == [tenant for tenant, _ in calls]
+    assert bank.column("SELECT headers->>'tenant' FROM outbox ORDER BY position")[:3] == ["acme", None, "zenith"]
+
+
+def test_rehearsal_gives_a_batch_one_scope():
+    consumer = Consumer("bank", topics=["bank"])
+    calls = []
+    consumer.on_batch("placed")(lambda events: calls.append((context.get("tenant"), len(events))))
+    with capture() as captured, Session(sqlalchemy.create_engine("sqlite://")) as session:
+        for number, tenant in enumerate(TENANTS * 2):
+            with context.bind(tenant=tenant, correlationid=number):
+                record(session, event())
+        session.commit()
+    Rehearsal(consumer).deliver(*captured, shuffled=False)
+    assert calls == [(tenant, 2) for tenant in TENANTS]
 
 
 @pytest.mark.long
