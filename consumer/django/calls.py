@@ -179,7 +179,7 @@ class Call:
             self._row.return_value = self._return_value
         else:
             self._row.failed_after = len(self._attempts)
-        # After a task's transaction, the end of the fetch ends the request.
+        # After a task's transaction, the worker ends the request.
         with RequestCycle() if item.is_direct else nullcontext():
             self._context.run(
                 self._send_finished, self.task, _dead_letter_error(item) if item.outcome is DEAD else None

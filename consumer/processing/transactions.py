@@ -149,6 +149,9 @@ class Transactions(ABC):
         while run_next():
             pass
 
+    def end_request(self) -> None:  # noqa: B027 - optional
+        """After a unit and its hooks, close the connections on which they have left session state."""
+
     def yield_to_barrier(self) -> None:
         """Roll back, and leave the consumer's own connection to the barrier."""
         self.rollback()

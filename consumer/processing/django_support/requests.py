@@ -29,6 +29,11 @@ def create_caches() -> None:
             caches[alias]
 
 
+def closes_after_request(connection: Any) -> bool:
+    """Whether Django closes a connection after each request, or returns it to its pool."""
+    return bool(connection.settings_dict["CONN_MAX_AGE"] == 0)
+
+
 class RequestCycle:
     """A context that closes this thread's broken and expired connections on entry and exit, as a request does."""
 

@@ -57,6 +57,16 @@ _TEMPORARY_TABLE = re.compile(
         ((?:"[^"]*")++ | [\w$]++) [^;]*\bon\s+commit\s+drop\b""",
     re.IGNORECASE | re.VERBOSE,
 )
+#: The body of DO is not read, so it always counts.
+_OTHER_SESSION_STATE = re.compile(
+    r"""(listen|prepare|load|discard|do)\b
+        | (re)?set\s+(session\s+)?(all|names|xml|characteristics)\b
+        | declare\b.*\bwith\s+hold\b
+        | create\s+(\w+\s+){0,2}temp(orary)?\s(?!.*\bon\s+commit\s+drop\b)
+        | create\b.*\bpg_temp\b
+        | (select|with)\b.*\binto\s+((global|local)\s+)?(temp\s|temporary\s|pg_temp\b)""",
+    re.DOTALL | re.VERBOSE,
+)
 _CALL = re.compile(r'\b(\w+)"?\s*\(')
 _SET_CONFIG = re.compile(r"set_config\s*\(\s*'([\w.]+)'[^;]*?,\s*(true|false)\s*\)")
 _SET_CONFIG_NAME = re.compile(r"set_config\s*\(\s*'([\w.]+)'\s*[,:]")
@@ -85,9 +95,11 @@ class ParsedSql:
             ``isolation`` for SET TRANSACTION.
         argument: The savepoint's name, or the isolation level if it is above READ COMMITTED.
         is_read_only: For ``begin`` and ``isolation``, whether it asks for a read-only transaction.
-        calls: The functions that its queries name. `effect` ignores them.
+        calls: The functions that its queries and CALL statements name. `effect` ignores them.
         local_settings: The settings that it may change for the rest of the transaction.
         session_settings: The settings that it may change for the rest of the session.
+        has_other_session_state: It may leave something in the session besides those settings and advisory locks, such
+            as a temporary table.
         dropped_at_commit: The tables that it creates with ON COMMIT DROP.
         parts: For several statements that include transaction control, the text of each.
         unwinds: A statement releases a savepoint or rolls back to one.
@@ -105,6 +117,7 @@ class ParsedSql:
     calls: frozenset[str] = frozenset()
     local_settings: tuple[str, ...] = ()
     session_settings: tuple[str, ...] = ()
+    has_other_session_state: bool = False
     dropped_at_commit: tuple[str, ...] = ()
     parts: tuple[str, ...] = ()
     unwinds: bool = False
@@ -156,7 +169,14 @@ def parse(text: str, parameters: Any = None, *, backslash_escapes: bool = False)
 
 def parse_call(function: str) -> ParsedSql:
     """Describe a cursor's ``callproc``."""
-    return ParsedSql("callproc", takes_session_lock=_names_session_lock(function), unlocks=names_unlock(function))
+    calls = frozenset(_CALL.findall(f"{function.lower()}("))
+    return ParsedSql(
+        "callproc",
+        calls=calls,
+        has_other_session_state="set_config" in calls,
+        takes_session_lock=_names_session_lock(function),
+        unlocks=names_unlock(function),
+    )
 
 
 def names_unlock(text: str) -> bool:
@@ -198,7 +218,8 @@ def _with_set_config(parsed: ParsedSql, text: str, parameters: Any) -> ParsedSql
             values = values[: _count_placeholders(text)]
     text = text.lower()
     names = _SET_CONFIG_NAME.findall(text)
-    if len(names) < text.count("set_config"):
+    has_unknown_name = len(names) < text.count("set_config")
+    if has_unknown_name:
         names += [value.lower() for value in values if isinstance(value, str) and _SETTING_NAME.fullmatch(value)]
     flags = {word == "true" for word in re.findall(r"\b(true|false)\s*\)", text)}
     flags |= {value for value in values if isinstance(value, bool)}
@@ -206,7 +227,10 @@ def _with_set_config(parsed: ParsedSql, text: str, parameters: Any) -> ParsedSql
         return replace(parsed, local_settings=tuple(dict.fromkeys([*parsed.local_settings, *names])))
     lasting = (name for name in names if name not in parsed.local_settings)
     return replace(
-        parsed, effect=max(parsed.effect, Effect.STATE), session_settings=(*parsed.session_settings, *lasting)
+        parsed,
+        effect=max(parsed.effect, Effect.STATE),
+        session_settings=(*parsed.session_settings, *lasting),
+        has_other_session_state=parsed.has_other_session_state or (has_unknown_name and flags != {True}),
     )
 
 
@@ -222,15 +246,17 @@ def _parse(text: str, backslash_escapes: bool) -> ParsedSql:
         return controls[0]
     effects = [Effect.NONE if control else _effect(code) for code, control in zip(codes, controls, strict=True)]
     configured = [name for name, is_local in _SET_CONFIG.findall(text.lower()) if is_local == "true"]
+    calling = [code for code in codes if _QUERY.match(code) or code.startswith("call")]
     set_config_end = 0
     if "set_config" not in codes[-1]:
         set_config_end = max((each.end for each in statements if "set_config" in each.code), default=0)
     return ParsedSql(
         _summary(next(compress(codes, effects), codes[0])),
         max(effects),
-        calls=frozenset(name for code in codes if _QUERY.match(code) for name in _CALL.findall(code)),
+        calls=frozenset(name for code in calling for name in _CALL.findall(code)),
         local_settings=(*_setting_names(_SET_LOCAL, codes), *configured),
         session_settings=_setting_names(_SET_SESSION, codes),
+        has_other_session_state=any(map(_OTHER_SESSION_STATE.match, codes)),
         dropped_at_commit=_dropped_at_commit(statements),
         parts=_parts(text, statements) if any(controls) else (),
         unwinds=any(control.unwinds for control in controls if control),
