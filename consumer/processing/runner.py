@@ -132,6 +132,7 @@ class UnitRunner:
         self._latest = first.outcome
         if first.outcome and has_receivers(first):
             self._announce(unit)
+        self._transactions.end_request()
         if self._latest is not APPLIED:
             self._queue.stop_key(unit)
         seconds = clock.monotonic() - started

@@ -23,6 +23,7 @@ The view is a DB-API connection, below both ORMs, so their sessions and atomic b
 * `leftovers`: decides whether a task or thread that has outlived its handler may use the database.
 * `replies`: the command tags and transaction status that each driver has received.
 * `other_connections`: refuses a handler's write to the event's database outside its transaction.
+* `session_state`: keeps what an event leaves on a Django connection from reaching the next event.
 * `separate`: `separate_transaction`.
 * `watches`: lets the watchdog observe each driver's connection.
 """

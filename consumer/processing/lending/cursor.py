@@ -128,7 +128,11 @@ class LentCursor(Proxy):
             watch.may_prepare = may_prepare
 
     def _callproc(self, procname: Any, *arguments: Any, **options: Any) -> Any:
-        return self._run(parse_call(str(procname)), self._real.callproc, procname, *arguments, **options)
+        loan = self.connection.loan
+        statement = parse_call(str(procname))
+        if loan.observe:
+            loan.observe(loan, statement)
+        return self._run(statement, self._real.callproc, procname, *arguments, **options)
 
     def _parse(self, query: Any, parameters: Any = None) -> ParsedSql:
         loan = self.connection.loan
@@ -137,6 +141,8 @@ class LentCursor(Proxy):
         statement = parse(text, parameters, backslash_escapes=backslash_escapes)
         if statement.ends_transaction:
             loan.refuse_ending(statement.ends_transaction)
+        if loan.observe:
+            loan.observe(loan, statement)
         return statement
 
     @property

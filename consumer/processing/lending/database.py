@@ -26,10 +26,12 @@ class Database(ABC):
     Attributes:
         is_async: Its connections work only on the handlers' event loop.
         serves_async_handlers: It is synchronous, but keeps its statements off that loop.
+        closes_after_request: The application closes its connection after each request, which ends all session state.
     """
 
     is_async = False
     serves_async_handlers = False
+    closes_after_request = False
 
     @abstractmethod
     def url(self) -> str:

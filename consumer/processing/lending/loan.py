@@ -15,13 +15,13 @@ from consumer.ledger.statements import with_literals
 from consumer.processing.aio.event_loop import is_on_loop
 from consumer.processing.containment import timeouts
 from consumer.processing.failures import errors
-from consumer.processing.lending.drivers import Driver
+from consumer.processing.lending.drivers import Driver, Row
 from consumer.processing.lending.local_settings import LocalSettings
 from consumer.processing.lending.replies import REPLIES
 from consumer.processing.lending.returned import Returned
 from consumer.processing.lending.savepoints import FIRST_SAVEPOINT, RELEASE_FIRST, Savepoints, Work
 from consumer.processing.lending.turns import Turns
-from consumer.processing.sql.text import Effect
+from consumer.processing.sql.text import Effect, ParsedSql
 from outbox.errors import DatabaseUnavailable, HandlerMisuse
 
 timeouts.never_interrupt(os.path.dirname(__file__))
@@ -70,6 +70,7 @@ class Loan:
         may_hold_back: The next statement is the handler's `Execute`, and may become `returned`.
         returned: The statement that waits for the event's commit.
         is_last_commit: The consumer is committing for a handler that has returned, and the event's commit follows.
+        observe: Called with each statement of the application, before it is executed.
     """
 
     def __init__(self, driver: Driver, catalog: Catalog, *, depth: int, schema: str = "") -> None:
@@ -94,6 +95,7 @@ class Loan:
         self.may_hold_back = False
         self.returned: Returned | None = None
         self.is_last_commit = False
+        self.observe: Callable[[Loan, ParsedSql], None] | None = None
         self._isolation: str | None = None
 
     @cached_property
@@ -320,6 +322,12 @@ class Loan:
         with suppress(Exception):  # a lost connection has released them
             self.driver.call(self.savepoints.release_session_locks)
         self.failure = failure  # this error must not replace the handler's
+
+    def query(self, text: str) -> list[Row]:
+        """Execute a query of the consumer between the application's statements."""
+        with self.driver.lock:
+            self.check()
+            return self._call(self.driver.query, text)
 
     def switch_to(self, view: object) -> None:
         self.check()

@@ -28,6 +28,7 @@ from consumer.ledger.scripts import InsertScripts, forget_prepared
 from consumer.ledger.session import Description, describe
 from consumer.ledger.statements import PAYLOAD, ApplicationConnection, with_bound_payload
 from consumer.processing.bookkeeping import LockWait
+from consumer.processing.django_support import requests as django_requests
 from consumer.processing.failures import errors
 from consumer.processing.gateway import Gateway, in_autocommit
 from consumer.processing.lending.adapters.sqlalchemy_listeners import guard_django
@@ -38,6 +39,7 @@ from consumer.processing.lending.invocation import HandlerInvocation
 from consumer.processing.lending.loan import Loan
 from consumer.processing.lending.returned import Returned
 from consumer.processing.lending.savepoints import FIRST_SAVEPOINT, RELEASE_FIRST
+from consumer.processing.lending.session_state import SessionChanges, watch_thread
 from consumer.processing.outcomes import READY, Item
 from consumer.processing.planning import Unit, has_handler
 from consumer.processing.transactions import CopyInvocation, Invocation, Transactions, first_statement, statement_limit
@@ -60,7 +62,7 @@ class _Begun:
 
 
 class WorkerTransactions(Transactions):
-    """Transactions on the connections of a `Database`. Session settings stay on them, as between two requests.
+    """Transactions on the connections of a `Database`. Session state lasts as it does between two requests.
 
     Args:
         database_of: See `Databases.of`, which must not be called before startup.
@@ -91,6 +93,7 @@ class WorkerTransactions(Transactions):
         # The connection.
         self._driver: Driver | None = None
         self._is_lost = False  # the last one was discarded
+        self._changes = SessionChanges()  # stays empty without Django
         # Its transaction.
         self._is_open = False
         self._is_chained = False  # the last commit began it
@@ -186,6 +189,8 @@ class WorkerTransactions(Transactions):
         if self._driver is None:
             self.is_reused = False
             guard_django()  # the application may have set it up late, as in its lifespan
+            if django_requests.is_configured():
+                self._changes = watch_thread()
             database = self._database()
             try:
                 self._driver = database.check_out()
@@ -222,6 +227,9 @@ class WorkerTransactions(Transactions):
         self._ends_with_savepoint = False
         driver.is_reused = True
         loan = Loan(driver, catalog, depth=self._first_savepoints, schema=self._ledger.schema)
+        self._changes.use_catalog(catalog)
+        if self._database().closes_after_request:
+            loan.observe = self._changes.note_lent
         self._invocation = HandlerInvocation(handler, self._database(), loan, commits=True)
         return self._invocation
 
@@ -265,15 +273,19 @@ class WorkerTransactions(Transactions):
             raise
         if not durable:
             statements.append("SET LOCAL synchronous_commit = off")
-        if not (self._can_chain and following and has_handler(following)):
+        returned = invocation.loan.returned if invocation else None
+        resets = self._changes.resets
+        must_reconnect = self._changes.to_close or (resets and returned)  # in `end_request`
+        if must_reconnect or not (self._can_chain and following and has_handler(following)):
             following = None  # no chain
         elif self._database_of(following[0]) is not self._selected:
             following = None
+        elif resets:  # after the deferred triggers, and in a transaction that no later rollback can undo
+            statements += ["COMMIT AND CHAIN", *resets]
         opening: list[str] = []
         # If the opening fails, this unit runs again as a duplicate, which must not fail in the same way.
         if following and invocation:
             opening = self._opening(driver, following)
-        returned = invocation.loan.returned if invocation else None
         inserted = None
         try:
             if returned:
@@ -289,6 +301,7 @@ class WorkerTransactions(Transactions):
         if following is None:
             self._forget_transaction()
             return
+        resets.clear()
         self._is_open = True
         self._is_chained = True
         self._begun = None if inserted is None else _Begun(following, inserted)
@@ -370,6 +383,12 @@ class WorkerTransactions(Transactions):
             self._release(discard=False)
         yield
 
+    def end_request(self) -> None:
+        changes = self._changes
+        if (changes.resets or changes.to_close) and not self._is_chained:
+            self._release(discard=False)
+            changes.close_connections()
+
     def rollback(self) -> None:
         was_open = self._is_open
         self._forget_transaction()
@@ -423,6 +442,8 @@ class WorkerTransactions(Transactions):
 
     def close(self) -> None:
         self._release(discard=False)
+        self.end_request()
+        self._changes = SessionChanges()  # the next fetch may run in another thread
         with suppress(SettingsError):  # `connect` has reported it
             self._database().end_fetch()
 

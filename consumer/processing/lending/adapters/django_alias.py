@@ -25,7 +25,7 @@ from psycopg.conninfo import conninfo_to_dict, make_conninfo
 from consumer.handlers import Registered
 from consumer.processing.aio.event_loop import is_on_loop
 from consumer.processing.django_support.atomic import OuterBlocks, is_atomic_wrapped, replaced_attributes
-from consumer.processing.django_support.requests import RequestCycle, run_with_connections
+from consumer.processing.django_support.requests import RequestCycle, closes_after_request, run_with_connections
 from consumer.processing.django_support.thread import serve_async_orm
 from consumer.processing.lending.adapters import django_locks
 from consumer.processing.lending.connection import LentConnection
@@ -59,6 +59,7 @@ class DjangoDatabase(Database):
         if wrapper.vendor not in ("postgresql", "sqlite"):
             raise SettingsError(f"database: Django's database {alias!r} is not PostgreSQL; check its ENGINE")
         self._driver_class = Sqlite if wrapper.vendor == "sqlite" else DRIVERS[wrapper.Database.__name__, False]
+        self.closes_after_request = closes_after_request(wrapper)
 
     def url(self) -> str:
         if self._driver_class is Sqlite:
