@@ -3,6 +3,7 @@
 import itertools
 import logging
 from contextlib import contextmanager, suppress
+from functools import partial
 
 import pytest
 import sqlalchemy
@@ -142,10 +143,9 @@ def test_django_keeps_its_connection_and_closes_the_second(bank, monkeypatch):
 @pytest.mark.long
 @pytest.mark.usefixtures("django_database_url")
 def test_backend_sets_its_tenant_on_each_connection(bank, monkeypatch):
-    """Like django-tenants, the backend remembers that it has set the search path until a rollback."""
+    """Like django-tenants, the backend remembers that it has set the search path until it rolls back or closes."""
     wrapper = transaction.get_connection()
     create_cursor = wrapper.create_cursor
-    rollback = wrapper.rollback
     has_path = []
 
     def create_cursor_of_tenant(name=None):
@@ -154,8 +154,8 @@ def test_backend_sets_its_tenant_on_each_connection(bank, monkeypatch):
             has_path.append(True)
         return create_cursor(name)
 
-    def forget_path():
-        rollback()
+    def forget_path(method):
+        method()
         has_path.clear()
 
     site = DjangoSite(bank)
@@ -163,7 +163,8 @@ def test_backend_sets_its_tenant_on_each_connection(bank, monkeypatch):
     consumer.on("e")(lambda event: site.add_note("effect"))
     worker = processor(bank, consumer)
     monkeypatch.setitem(vars(wrapper), "create_cursor", create_cursor_of_tenant)
-    monkeypatch.setitem(vars(wrapper), "rollback", forget_path)
+    for name in ("rollback", "close"):
+        monkeypatch.setitem(vars(wrapper), name, partial(forget_path, getattr(wrapper, name)))
     site.add_note("before")
 
     consumer.on("reset")(lambda event: wrapper.connection.execute("RESET search_path"))

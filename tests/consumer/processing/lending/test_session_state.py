@@ -1,218 +1,162 @@
-"""An event finds a Django connection as a request would: without the session state of the previous one."""
+"""State of the database session, which the application's connections would not share."""
+
+import threading
+from concurrent.futures import ThreadPoolExecutor
 
 import pytest
-from asgiref.sync import sync_to_async
-from django.db import connection, connections, transaction
-from django.db.backends.signals import connection_created
+from sqlalchemy import event, func, select, text
+from sqlalchemy.exc import DBAPIError
+from sqlalchemy.orm import scoped_session
 
-from consumer import Consumer
-from consumer.processing.sql.text import parse
-from tests.consumer.processing.application import Application, run
-
-STATE = """
-    SELECT current_setting('search_path'), current_setting('TimeZone'), current_setting('app.tenant', true),
-        current_setting('default_transaction_isolation'), current_user, to_regclass('pg_temp.scratch')::text,
-        (SELECT count(*) FROM pg_listening_channels()),
-        (SELECT count(*) FROM pg_cursors WHERE is_holdable),
-        (SELECT count(*) FROM pg_prepared_statements WHERE name = 'mine'),
-        (SELECT count(*) FROM pg_locks WHERE locktype = 'advisory' AND pid = pg_backend_pid())
-"""
-FUNCTIONS = """
-    CREATE FUNCTION set_tenant(name text) RETURNS text RETURN set_config('app.tenant', name, false);
-    CREATE PROCEDURE enter() LANGUAGE plpgsql AS $$ BEGIN PERFORM set_tenant('a'); END $$;
-    CREATE FUNCTION set_path() RETURNS void LANGUAGE plpgsql AS $$ BEGIN -- for a
-        SET search_path = a; END $$;
-    CREATE FUNCTION harmless() RETURNS void LANGUAGE plpgsql AS $$ BEGIN
-        SET LOCAL work_mem = '8MB'; PERFORM set_config('app.local', 'a', true); UPDATE notes
-        SET body = body; END $$
-"""
-SET_PATH = "SET search_path = a, public"
-RESET_IN_PLACE = [SET_PATH, "SELECT set_config('search_path', 'a', false)", "SELECT pg_advisory_lock(1)"]
-NEED_CLOSING = [
-    "SET app.tenant = 'a'",
-    "SET ROLE pg_read_all_data",
-    "SET SESSION CHARACTERISTICS AS TRANSACTION ISOLATION LEVEL SERIALIZABLE",
-    "SELECT set_config('search' || '_path', 'a', false)",
-    "CREATE TEMP TABLE scratch (n int)",
-    "SELECT 1 INTO TEMPORARY scratch",
-    "LISTEN news",
-    "PREPARE mine AS SELECT 1",
-    "DECLARE mine CURSOR WITH HOLD FOR SELECT 1",
-    "DO $$ BEGIN SET search_path = a; END $$",
-    "SELECT set_tenant('a')",
-    "SELECT public.set_path()",
-    "CALL enter()",
-]
-SET_NOTHING = [
-    "UPDATE notes SET body = 'SET ROLE a'",
-    "SET LOCAL search_path = a",
-    "SELECT set_config('search_path', 'a', true)",
-    "SELECT pg_advisory_xact_lock(1)",
-    "CREATE TEMP TABLE scratch (n int) ON COMMIT DROP",
-    "SELECT harmless()",
-    "SELECT outbox_record('bank', 'noted', '{}')",
-]
+from consumer import separate_transaction
+from consumer.processing.lending import database
+from consumer.processing.lending.startup import open_database
+from tests.consumer.processing.application import Application, error, processor, run
+from tests.support.bank import ADD_NOTE, CREDIT, Note, delivery
 
 
-@pytest.fixture
-def site(bank, django_database_url):
-    bank.connection.execute(FUNCTIONS)
-    connection.close()
-    return bank
-
-
-def execute(statement, alias="default"):
-    with connections[alias].cursor() as cursor:
-        cursor.execute(statement)
-        return cursor.fetchone() if cursor.description else None
-
-
-def new_consumer():
-    return Consumer("bank", topics=["bank"], database="default")
-
-
-def around_each(bank, consumer, handlers, alias="default", **options):
-    """Run the handlers. Return the states and the server processes that events before and after each have found."""
-    states = []
-    processes = []
-
-    def look(event):
-        states.append(execute(STATE, alias))
-        processes.append(execute("SELECT pg_backend_pid()", alias))
-
-    sequence = [look]
-    for handler in handlers:
-        sequence += [handler, look]
-    outcomes = run(bank, consumer, *sequence, **options)
-    assert outcomes == ["applied"] * len(sequence), bank.failures
-    return states, processes
-
-
-def executing(statement):
-    return lambda event: execute(statement) and None
-
-
-def test_state_does_not_reach_the_next_event(site):
-    statements = RESET_IN_PLACE + NEED_CLOSING
-    states, _ = around_each(site, new_consumer(), map(executing, statements))
-    assert dict(zip(statements, states[1:], strict=True)) == dict.fromkeys(statements, states[0])
-
-
-def test_connection_is_kept_unless_only_closing_restores_it(site):
-    states, processes = around_each(site, new_consumer(), map(executing, SET_NOTHING + RESET_IN_PLACE))
-    assert len(set(states)) == len(set(processes)) == 1
-
-
-@pytest.mark.long
-@pytest.mark.parametrize("has_transaction", [False, True])
-def test_state_does_not_reach_the_next_job(site, has_transaction):
-    consumer = Consumer("bank", queues=["bank"], database="default")
-    handlers = map(executing, [SET_PATH, "SELECT set_tenant('a')", "CREATE TEMP TABLE scratch (n int)"])
-    states, _ = around_each(site, consumer, handlers, transaction=has_transaction)
-    assert len(set(states)) == 1
-
-
-@pytest.mark.long
-def test_async_handler_callproc_and_driver_cursor(site):
-    async def asynchronous(event):
-        await sync_to_async(execute)(SET_PATH)
-
-    def call_procedure(event):
-        connection.cursor().callproc("set_tenant", ["a"])
-
-    def use_driver(event):
-        connection.connection.cursor().execute(SET_PATH)
-
-    states, _ = around_each(site, new_consumer(), [asynchronous, call_procedure, use_driver])
-    assert len(set(states)) == 1
-
-
-@pytest.mark.long
-def test_hook_has_its_handlers_settings_and_leaves_none(site):
-    seen = []
-
-    def set_before_hook(event):
-        execute(SET_PATH)
-        transaction.on_commit(lambda: seen.append(execute("SHOW search_path")))
-
-    def set_in_hook(event):
-        transaction.on_commit(lambda: execute(SET_PATH))
-
-    def only_read_in_hook(event):
-        transaction.on_commit(lambda: execute("SELECT 1"))
-
-    states, processes = around_each(site, new_consumer(), [set_before_hook, set_in_hook, only_read_in_hook])
-    assert seen == [("a, public",)]
-    assert len(set(states)) == 1
-    assert processes[-2] == processes[-1]
-
-
-@pytest.mark.long
-def test_deferred_trigger_has_the_handlers_settings(site):
-    site.connection.execute("""
-        CREATE TABLE paths (path text);
-        CREATE FUNCTION note_path() RETURNS trigger LANGUAGE plpgsql AS $$ BEGIN
-            INSERT INTO paths VALUES (current_setting('search_path')); RETURN NULL; END $$;
-        CREATE CONSTRAINT TRIGGER note AFTER INSERT ON notes INITIALLY DEFERRED
-            FOR EACH ROW EXECUTE FUNCTION note_path()
-    """)
-    around_each(site, new_consumer(), [executing("SET search_path = a, public; INSERT INTO notes (body) VALUES ('a')")])
-    assert site.column("SELECT path FROM paths") == ["a, public"]
-
-
-@pytest.mark.long
-def test_failure_of_the_next_event_does_not_bring_a_setting_back(site):
-    seen = []
-    before = execute(STATE)
-    handlers = executing(SET_PATH), lambda event: 1 / 0, lambda event: seen.append(execute(STATE))
-    assert run(site, new_consumer(), *handlers) == ["applied", "retry", "applied"]
-    assert seen == [before]
-
-
-@pytest.fixture
-def prepared_connections(site):
-    """An alias ``other``, and a receiver that gives each new connection a search path."""
-
-    def prepare(connection, **_):
-        connection.cursor().execute("SET search_path = site, public")
-
-    connections.settings["other"] = dict(connection.settings_dict)
-    connection_created.receivers, later = [], connection_created.receivers  # an application's come first
-    connection_created.connect(prepare)
-    connection_created.receivers += later
-    yield
-    connection_created.disconnect(prepare)
-    connections["other"].close()
-    del connections["other"], connections.settings["other"]
-
-
-@pytest.mark.long
-@pytest.mark.usefixtures("prepared_connections")
-@pytest.mark.parametrize("alias", ["default", "other"])
-def test_settings_of_a_new_connection_return(site, alias):
-    handlers = [lambda event: None, lambda event: execute(SET_PATH, alias), lambda event: None]
-    states, processes = around_each(site, new_consumer(), handlers, alias)
-    assert {state[0] for state in states} == {"site, public"}
-    assert processes[0] == processes[1] != processes[2] == processes[3]
-
-
-@pytest.mark.long
-def test_djangos_connection_beside_another_database(site):
-    consumer = Application(site, "psycopg").consumer()
-    states, _ = around_each(site, consumer, [executing(SET_PATH)])
-    assert len(set(states)) == 1
-
-
-@pytest.mark.long
-def test_persistent_connection_keeps_its_state_as_between_requests(site, monkeypatch):
-    monkeypatch.setitem(connection.settings_dict, "CONN_MAX_AGE", 600)
-    states, processes = around_each(site, new_consumer(), [executing(SET_PATH)])
-    assert states[1][0] == "a, public"
-    assert len(set(processes)) == 1
+def tenant_notes(bank):
+    return bank.column("SELECT body FROM tenant.notes ORDER BY id")
 
 
 @pytest.mark.parametrize(
-    "statement", ["INSERT INTO temp (n) VALUES (1)", "CREATE TABLE temperatures (n int)", "DECLARE c CURSOR FOR SELECT"]
+    "select_tenant", [text("SET search_path = tenant"), select(func.set_config("search_path", "tenant", False))]
 )
-def test_similar_statements_leave_no_state(statement):
-    assert not parse(statement).has_other_session_state
+def test_setting_does_not_reach_another_open_session(app, bank, select_tenant):
+    def work(event):
+        with app.Session() as ours, app.Session() as theirs:
+            ours.execute(ADD_NOTE, {"body": "first"})
+            theirs.execute(select_tenant)
+            ours.execute(ADD_NOTE, {"body": "second"})
+            theirs.execute(ADD_NOTE, {"body": "theirs"})
+            ours.execute(select_tenant)
+            ours.execute(ADD_NOTE, {"body": "moved"})
+            theirs.commit()
+            ours.commit()
+
+    assert app.run(work) == ["applied"]
+    assert (bank.notes, tenant_notes(bank)) == (["first", "second"], ["theirs", "moved"])
+
+
+@pytest.mark.parametrize("statement", ["RESET ALL", "DISCARD ALL"])
+def test_reset_listener_runs_between_sessions(sync_app, bank, statement):
+    @event.listens_for(sync_app.engine, "reset")
+    def reset(connection, _record, _state):
+        connection.rollback()
+        connection.autocommit = True
+        connection.cursor().execute(statement)
+        connection.autocommit = False
+
+    def as_tenant(event):
+        with sync_app.engine.begin() as connection:
+            connection.execute(text("SET search_path = tenant"))
+
+    assert sync_app.run(as_tenant, lambda event: sync_app.add_note("a")) == ["applied"] * 2
+    assert (bank.notes, tenant_notes(bank)) == (["a"], [])
+
+
+def test_listener_added_after_the_database_was_first_read(async_app, bank):
+    open_database(async_app.database)
+    connected = []
+    event.listen(async_app.engine, "connect", lambda *_: connected.append(True))
+    assert async_app.run(lambda event: None) == ["applied"]
+    assert connected == [True]
+
+
+@pytest.mark.long
+def test_temporary_table_is_dropped_at_the_applications_commit(app, bank):
+    def stage(event):
+        for body in "ab":
+            with app.engine.begin() as connection:
+                connection.execute(text("CREATE TEMP TABLE IF NOT EXISTS Staged (body text) ON COMMIT DROP"))
+                connection.execute(text("INSERT INTO staged VALUES (:body)"), {"body": body})
+                connection.execute(text("INSERT INTO notes (body) SELECT body FROM staged"))
+
+    assert app.run(stage) == ["applied"]
+    assert bank.notes == ["a", "b"]
+
+
+def test_applications_retry_loop_ends_after_a_serialization_failure(app, bank):
+    app = Application(bank, app.driver, isolation_level="REPEATABLE READ")
+
+    def credit(event):
+        bank.connection.execute("UPDATE wallets SET balance = 1")
+        for _ in range(5):
+            try:
+                with app.Session.begin() as session:
+                    session.execute(CREDIT, {"amount": 1, "wallet": 1})
+                return
+            except DBAPIError:
+                continue
+
+    assert app.run(credit) == ["retry"]
+    assert bank.failures == [("DatabaseUnavailable", 0)]
+
+
+def test_other_sessions_during_a_stream_and_a_copy(bank):
+    app = Application(bank, "psycopg")
+
+    def stream(event):
+        for (wallet,) in app.engine.raw_connection().cursor().stream("SELECT id FROM wallets ORDER BY id"):
+            app.add_note(wallet)
+
+    def copy(event):
+        with app.engine.raw_connection().cursor().copy("COPY wallets TO STDOUT"):
+            app.add_note("lost")
+
+    assert app.run(stream, copy) == ["applied", "retry"]
+    assert bank.notes == ["1", "2", "3"]
+    assert "COPY" in error(bank)
+
+
+def test_session_of_another_running_handler_is_refused(sync_app, bank):
+    shared, consumer = sync_app.Session(), sync_app.consumer()
+    is_open, was_used = threading.Event(), threading.Event()
+
+    @consumer.on("first")
+    def lend_and_write(event):
+        shared.connection()
+        is_open.set()
+        was_used.wait(60)
+        sync_app.add_note("own")  # the refused statement has left no turn to wait for
+        shared.close()
+
+    consumer.on("second")(lambda event: (shared.execute(ADD_NOTE, {"body": "a"}), shared.commit())[-1])
+    with ThreadPoolExecutor(1) as thread:
+        first = thread.submit(processor(bank, consumer).process, [delivery("first")])
+        assert is_open.wait(60)
+        second = processor(bank, consumer).process([delivery("second")])
+        was_used.set()
+    assert (first.result(), second, bank.notes) == (["applied"], ["retry"], ["own"])
+    assert "another running handler" in error(bank)
+
+
+def test_separate_scoped_sessions_return_their_connections(bank):
+    app = Application(bank, "psycopg", pool_size=2, max_overflow=0, pool_timeout=1)
+    scoped = scoped_session(app.Session)
+
+    def audit(event):
+        for _ in range(3):
+            with separate_transaction():
+                scoped.add(note := Note(body="a"))
+                scoped.commit()
+                assert note.id
+
+    assert run(bank, app.consumer(database=scoped), audit) == ["applied"]
+
+
+def test_function_in_a_separate_transaction_does_not_wait_forever(sync_app, bank, monkeypatch):
+    monkeypatch.setattr(database, "SEPARATE_LOCK_SECONDS", 0.05)
+    bank.connection.execute("CREATE FUNCTION credit() RETURNS void LANGUAGE sql AS 'UPDATE wallets SET balance = 1'")
+
+    def credit():
+        with sync_app.engine.begin() as connection:
+            connection.execute(select(func.credit()))
+
+    def twice(event):
+        credit()
+        with separate_transaction():
+            credit()
+
+    assert sync_app.run(twice) == ["retry"]
+    assert bank.failures == [("HandlerMisuse", 1)]
