@@ -18,6 +18,7 @@ from sqlalchemy.util import ThreadLocalRegistry
 from consumer.handlers import held_calls, separate_commit
 from consumer.ledger import admission
 from outbox.envelope import RUN_AT, Envelope, Job, rfc3339
+from outbox.envelope.context import with_context
 from outbox.envelope.validation import check_run_at, check_text, key_text
 from outbox.errors import InvalidEvent, SchemaError, SettingsError
 from outbox.postgres import drivers
@@ -94,11 +95,12 @@ async def record_async(session: AsyncCaller, consumer: str, job: Job) -> None:
 @contextmanager
 def _writer(consumer: str, job: Job) -> Iterator[JobWriter]:
     """Yield the writer for a call."""
-    if (key := job.headers.get(admission.UNIQUE)) is None:
+    if admission.UNIQUE not in job.headers:
         yield JobWriter()
         return
     outbox_schema, schema = configured_schema("OUTBOX_SCHEMA"), configured_schema("CONSUMER_SCHEMA")
     headers = job.all_headers
+    key = admission.unique_key(with_context(job).headers)
     values = consumer, job.type, key, str(job.id), headers.get(RUN_AT), headers.get(admission.EXPIRES)
     try:
         yield JobWriter(also=admission.insert_call(schema), values=values)
