@@ -15,9 +15,10 @@ from outbox import Event, context, record
 from outbox.middleware import ASGIMiddleware, WSGIMiddleware
 
 handlers = Consumer("handlers", topics=["steps"])
+batches = Consumer("batches", topics=["steps"])
 tasks = Consumer("tasks", queues=["calls"])
 #: For each kind of work, what it found: the request's number, the step, the tenant and the correlation ID.
-seen = {"event": [], "task": []}
+seen = {"event": [], "batch": [], "task": []}
 
 
 def see(kind, number, step):
@@ -27,6 +28,12 @@ def see(kind, number, step):
 @handlers.on("stepped", raw=True)
 def handle(event, connection):
     see("event", *event.payload)
+
+
+@batches.on_batch("stepped", raw=True)
+def handle_batch(events, connection):
+    for event in events:  # a batch's context has no correlation ID
+        seen["batch"].append((*event.payload, context.get("tenant"), event.headers.get("correlationid")))
 
 
 @tasks.task

@@ -93,7 +93,7 @@ def test_no_work_has_the_wrong_tenant(site, command, outbox_database_url, outbox
         wait_for_startup(server, log, f"http://127.0.0.1:{port}")
         with ThreadPoolExecutor(CONNECTIONS) as pool:
             list(pool.map(send, [port] * CONNECTIONS, connections))
-    outbox_run(sites.handlers, sites.tasks)
+    outbox_run(sites.handlers, sites.batches, sites.tasks)
 
     expected = []
     for requests in connections:
