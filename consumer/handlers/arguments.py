@@ -11,7 +11,7 @@ from __future__ import annotations
 
 import inspect
 import typing
-from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterable, Mapping
 from contextlib import suppress
 from datetime import date, datetime
 from types import UnionType
@@ -25,19 +25,21 @@ from pydantic_core import SchemaError
 
 from consumer.handlers.signatures import resolve_annotation, signature_of
 from consumer.handlers.tags import MIN_TAG_BYTES, TEXT_TYPES, Tagger, untag
-from outbox.envelope import Job, decode_json, encode_json
-from outbox.envelope.events import encoded_job
+from outbox.envelope import Job, decode_json
+from outbox.envelope.comparison import check_equal
+from outbox.envelope.events import payload_size, with_payload
 from outbox.envelope.lower_bound import is_oversized
-from outbox.envelope.payload_types import Payload, is_pydantic_type, value_converter, value_reader
-from outbox.envelope.pydantic_json import is_pydantic
+from outbox.envelope.payload import encode_payload
+from outbox.envelope.payload_types import Payload, is_pydantic_type, value_converter, value_reader, with_unset_fields
+from outbox.envelope.pydantic_json import LOSSLESS, is_pydantic
 from outbox.envelope.pydantic_reader import PydanticReader
 from outbox.envelope.size import check_size
+from outbox.envelope.unset_fields import MARK, encode_marked
 from outbox.errors import InvalidEvent, PayloadMismatch, SettingsError
 
 _TAGGED = "$tagged"
 _MEMBERS = msgspec.json.Decoder(dict[str, msgspec.Raw])
 _NAMES = msgspec.json.Decoder(set[str])
-_FIELD_LISTS = "__dataclass_fields__", "__struct_fields__", "__pydantic_fields__"
 #: msgspec refuses Iterable, and pydantic reads it lazily.
 _AS_LISTS: dict[type, type] = {Iterable: list, Collection: list}
 #: Metadata that describes encoded input. A caller passes the decoded value.
@@ -105,7 +107,7 @@ class Arguments(Payload):
         """
         _refuse_oversized(given, max_bytes)
         job = self._encode(given, max_bytes, fields)
-        if max_bytes is not None and len(job.data) > max_bytes:
+        if max_bytes is not None and payload_size(job) > max_bytes:
             raise _too_large(max_bytes)
         return job
 
@@ -119,10 +121,17 @@ class Arguments(Payload):
         plain = _MEMBERS.decode(job.data) if job else _encodable_members(given)
         names = [name for name, value in given.items() if not self._is_plain(name, value, plain.get(name))]
         _refuse_oversized([given[name] for name in names], max_bytes, MIN_TAG_BYTES)
-        tagged = {name: tagger.tag(given[name], f"payload.{name}") for name in names}
-        tagged[_TAGGED] = names
-        data = msgspec.json.encode({**given, **plain, **tagged})
-        job = encoded_job({**given, **tagged}, data, **fields)
+        tagged: dict[str, Any] = {}
+        for name in names:
+            try:
+                tagged[name] = tagger.tag(given[name], f"payload.{name}")
+            except InvalidEvent:  # tags do not reach into a Struct, but its annotation may restore its fields
+                plain |= _encodable_members({name: given[name]}, is_typed=True)
+                if not self._is_plain(name, given[name], plain.get(name)):
+                    raise
+        tagged[_TAGGED] = list(tagged)
+        members = LOSSLESS.decode(msgspec.json.encode({**given, **plain, **tagged}))
+        job = with_payload(Job(payload=None, **fields), {**given, **tagged}, encode_marked(given, members))
         self.check(given, job.data)
         return job
 
@@ -133,15 +142,14 @@ class Arguments(Payload):
             InvalidEvent: A value does not match its annotation, or would arrive as a different one.
         """
         try:
-            received = self._read(data)
+            received = with_unset_fields(self._read(data), data)
             for name, value in received.items():
                 if constraints := self._readers[name].constraints:
                     constraints.convert(value, f"payload.{name}")
         except PayloadMismatch as error:
             raise InvalidEvent(error.field, error.rule) from None
         for name, value in given.items():
-            for difference in _differences(value, received[name], f"payload.{name}"):
-                raise difference
+            check_equal(value, received[name], f"payload.{name}")
 
     def call(self, function: Callable[..., Any], values: dict[str, Any]) -> Any:
         """Call `function` with a payload that `typed` has converted."""
@@ -156,10 +164,12 @@ class Arguments(Payload):
     def _is_plain(self, name: str, value: Any, encoded: msgspec.Raw | None) -> bool:
         if encoded is None:
             return False
+        data = bytes(encoded) + MARK  # the member has lost the mark that ends the payload
         try:
-            return not any(_differences(value, self._readers[name].plain(bytes(encoded)), name))
+            check_equal(value, with_unset_fields(self._readers[name].plain(data), data), name)
         except (KeyError, InvalidEvent, PayloadMismatch):
             return False
+        return True
 
     def _read(self, data: bytes) -> dict[str, Any]:
         try:
@@ -245,12 +255,12 @@ def _takes_keywords(function: Callable[..., object], parameters: Iterable[inspec
     return all(each.kind in (each.POSITIONAL_OR_KEYWORD, each.KEYWORD_ONLY) for each in parameters)
 
 
-def _encodable_members(given: Mapping[str, Any]) -> dict[str, msgspec.Raw]:
+def _encodable_members(given: Mapping[str, Any], is_typed: bool = False) -> dict[str, msgspec.Raw]:
     """Return the plain JSON of each argument that has such a form."""
     members: dict[str, msgspec.Raw] = {}
     for name, value in given.items():
         with suppress(InvalidEvent):
-            members |= _MEMBERS.decode(encode_json({name: value}))
+            members |= _MEMBERS.decode(encode_payload({name: value}, is_typed=is_typed))
     return members
 
 
@@ -310,37 +320,3 @@ def _decorator_takes(function: Any, name: str) -> bool:
             return True
         function = function.__wrapped__
     return False
-
-
-def _differences(given: Any, received: Any, path: str) -> Iterator[InvalidEvent]:
-    """Yield an error for each nested value that has changed. A tuple may arrive as a list."""
-    if given == received:
-        return
-    if isinstance(given, list | tuple) and isinstance(received, list | tuple) and len(given) == len(received):
-        for index, item in enumerate(given):
-            yield from _differences(item, received[index], f"{path}[{index}]")
-    elif isinstance(given, Mapping) and isinstance(received, Mapping):
-        if given.keys() != received.keys():
-            yield InvalidEvent(path, "would reach the task with different keys; annotate it with their exact type")
-        for key in filter(received.__contains__, given):
-            yield from _differences(given[key], received[key], f"{path}.{key}")
-    elif type(given) is type(received) and (fields := _field_names(type(given))):
-        for name in fields:
-            yield from _differences(getattr(given, name, None), getattr(received, name, None), f"{path}.{name}")
-    elif not _is_equivalent(given, received):
-        yield InvalidEvent(
-            path,
-            f"is a {type(given).__name__} that would reach the task as a different value "
-            f"({type(received).__name__}); convert it, or annotate it with its exact type",
-        )
-
-
-def _field_names(kind: type) -> Iterable[str] | None:
-    return next(filter(None, (getattr(kind, name, None) for name in _FIELD_LISTS)), None)
-
-
-def _is_equivalent(given: Any, received: Any) -> bool:
-    """Return whether unequal values are the same instant, or objects of a class that cannot be compared."""
-    if isinstance(given, datetime) and isinstance(received, datetime) and given.tzinfo and received.tzinfo:
-        return given.timestamp() == received.timestamp()  # when the clocks change, times in two zones are never equal
-    return type(given) is type(received) and inspect.getattr_static(type(given), "__eq__") is object.__eq__

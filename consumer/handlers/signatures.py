@@ -14,7 +14,8 @@ from typing import Any
 
 from outbox.envelope import Envelope
 from outbox.envelope.event_type import EventType
-from outbox.envelope.payload_types import UNTYPED, Payload, decoder_of, is_record
+from outbox.envelope.payload_types import UNTYPED, Payload, decoder_of
+from outbox.envelope.type_hints import is_record
 from outbox.errors import SettingsError
 
 if sys.version_info >= (3, 14):

@@ -33,6 +33,9 @@ Modules:
 - `validation`: Limits and validation rules for event fields.
 - `payload`: Lossless JSON encoding and strict decoding of payloads, using `pydantic_json` for pydantic objects.
 - `payload_types`: Decoding of payloads as a given type, using `pydantic_reader` for pydantic's types.
+- `type_hints`: Facts about the types within an annotation.
+- `comparison`: The check that a declared payload or a task's argument arrives equal.
+- `unset_fields`: The marks that keep a pydantic model's unset fields unset.
 - `size`: Rejection of oversized payloads before they are encoded.
 - `lower_bound`: The same for a caller that knows the writer's limit.
 - `wire_encoding`: Conversion of outbox rows to stream entries.

@@ -10,8 +10,11 @@ from collections.abc import Mapping
 from datetime import datetime
 from typing import Any, Generic, overload
 
-from outbox.envelope.events import Event, explaining_job_fields, uuid7
-from outbox.envelope.payload_types import decoder_of, is_record
+from outbox.envelope.comparison import check_equal
+from outbox.envelope.events import Event, explaining_job_fields, uuid7, with_payload
+from outbox.envelope.payload import BYTES_TYPES, decode_json, encode_payload
+from outbox.envelope.payload_types import decoder_of
+from outbox.envelope.type_hints import contains_any
 from outbox.envelope.validation import JSON, check_text, check_topic, is_queue
 from outbox.errors import InvalidEvent, PayloadMismatch, SettingsError
 
@@ -57,11 +60,12 @@ class EventType(Generic[T]):
             self._decoder = decoder_of(payload)
         except SettingsError as error:
             raise InvalidEvent("payload", str(error)) from error.__cause__
+        self._is_untyped = contains_any(payload)
 
     @explaining_job_fields
     def __call__(
         self,
-        payload: T,
+        payload: T | dict[str, Any],
         *,
         key: str | int | uuid.UUID | None = None,
         version: int | None = None,
@@ -73,14 +77,18 @@ class EventType(Generic[T]):
     ) -> Event:
         """Return an `Event`, after decoding its payload as a consumer will. The arguments are those of `Event`.
 
+        In place of a pydantic model, the payload can be the model's
+        ``model_dump(mode="json", by_alias=True, exclude_unset=True)``.
+
         Raises:
-            InvalidEvent: A field is invalid, a consumer could not decode the payload, or the payload has another class
-                than the declared one. The error names the field.
+            InvalidEvent: A field is invalid, or a consumer would not receive an equal payload. The error names the
+                field.
         """
+        is_typed = self._decoder is not None and not isinstance(payload, BYTES_TYPES)
         event = Event(
             topic=self.topic,
             type=self.type,
-            payload=payload,
+            payload=None if is_typed else payload,
             key=key,
             version=version,
             id=uuid7() if id is None else id,
@@ -89,6 +97,8 @@ class EventType(Generic[T]):
             headers={} if headers is None else headers,
             content_type=content_type,
         )
+        if is_typed:
+            with_payload(event, payload, encode_payload(payload, is_typed=True))
         self._check_payload(event)
         return event
 
@@ -99,15 +109,10 @@ class EventType(Generic[T]):
             received = self._decoder.decode(event.data, event.content_type or JSON)
         except PayloadMismatch as error:
             raise InvalidEvent(error.field, f"{error.rule}; consumers of {self.type} would reject it") from None
-        # Decoding ignores unknown fields, so a subclass or a dictionary could publish more than is declared.
-        given = builtins.type(event.payload)
-        declared = builtins.type(received)
-        if is_record(declared) and not issubclass(declared, given):
-            raise InvalidEvent(
-                "payload",
-                f"is of class {given.__name__}, whose fields would be published, but consumers of {self.type} read "
-                f"{declared.__name__}; pass {declared.__name__}(…)",
-            )
+        given = event.payload
+        if isinstance(given, BYTES_TYPES):
+            given = event.data if self.payload is bytes else decode_json(event.data)
+        check_equal(given, received, "payload", is_event=True, is_untyped=self._is_untyped)
 
     def __repr__(self) -> str:
         return f"EventType({self.topic!r}, {self.type!r}, {inspect.formatannotation(self.payload)})"

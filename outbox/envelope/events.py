@@ -12,8 +12,9 @@ from typing import TYPE_CHECKING, Any, Generic, cast, get_args
 
 import msgspec
 
-from outbox.envelope.payload import BYTES_TYPES, decode_json, encode_json
+from outbox.envelope.payload import BYTES_TYPES, decode_json, encode_payload
 from outbox.envelope.size import MAX_BYTES
+from outbox.envelope.unset_fields import MARK
 from outbox.envelope.validation import (
     JSON,
     LIFO,
@@ -134,7 +135,7 @@ class Event(_Recordable):
         elif self.content_type is not None and not is_json(self.content_type):
             raise InvalidEvent("content_type", "must be a JSON media type unless the payload is bytes")
         else:
-            data = encode_json(self.payload)
+            data = encode_payload(self.payload)
         object.__setattr__(self, "data", data)
 
     @property
@@ -235,12 +236,21 @@ class Job(Event):
         return {**self.headers, **own}
 
 
-def encoded_job(payload: Any, data: bytes, **fields: Any) -> Job:
-    """Return a job for a payload that the caller has already validated, and encoded as `data`."""
-    job = Job(payload=None, **fields)
-    object.__setattr__(job, "payload", payload)
-    object.__setattr__(job, "data", data)
-    return job
+_E = TypeVar("_E", bound=Event)
+
+
+def with_payload(event: _E, payload: Any, data: bytes) -> _E:
+    """Give a new event a payload that the caller has already validated, and encoded as `data`."""
+    object.__setattr__(event, "payload", payload)
+    object.__setattr__(event, "data", data)
+    return event
+
+
+def payload_size(event: Event) -> int:
+    """Return the bytes that count towards a writer's limit, which exclude the marks of unset fields."""
+    if event.data.endswith(MARK) and not isinstance(event.payload, BYTES_TYPES):
+        return len(event.data) - event.data.count(MARK)
+    return len(event.data)
 
 
 #: The payload's type; ``Envelope`` alone is ``Envelope[Any]``.

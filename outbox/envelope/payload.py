@@ -4,20 +4,23 @@ from __future__ import annotations
 
 import dataclasses
 import enum
+import ipaddress
 import json
 import math
 import sys
 import uuid
-from collections.abc import Mapping, Sequence
-from datetime import date, datetime, time
+from collections.abc import Collection, Iterable, Mapping
+from datetime import date, datetime, time, timedelta
 from decimal import Decimal
 from functools import partial
+from pathlib import PurePath
 from typing import Any, Final
 
 import msgspec
 
 from outbox.envelope import pydantic_json
-from outbox.envelope.size import UNIT, Budget, check_size
+from outbox.envelope.size import COLLECTIONS, UNIT, Budget, check_size
+from outbox.envelope.unset_fields import encode_marked
 from outbox.envelope.validation import short_repr
 from outbox.errors import InvalidEvent
 
@@ -26,23 +29,34 @@ BYTES_TYPES = (bytes, bytearray, memoryview)
 WRITTEN_AS_TEXT: Final = (uuid.UUID, Decimal, datetime, date, time)
 
 
-def encode_json(payload: Any, name: str = "payload", *, allow_naive: bool = False) -> bytes:
+def encode_json(payload: Any, name: str = "payload", *, allow_naive: bool = False, is_typed: bool = False) -> bytes:
     """Encode a value losslessly as compact UTF-8 JSON.
 
     Args:
         name: The root of error paths.
         allow_naive: Write times without a zone, for a caller that verifies how they will be read.
+        is_typed: Also write what only a type can restore, such as sets and integer keys, for such a caller.
 
     Raises:
         InvalidEvent: A value has no exact JSON form; the error names its path (``payload.items[2]``). Or the result
             would exceed the limits of `outbox.envelope.size`.
     """
-    return _ENCODER.encode(to_json(payload, name, allow_naive=allow_naive))
+    return _ENCODER.encode(_convert(payload, name, Budget(payload, name, allow_naive, is_typed)))
+
+
+def encode_payload(payload: Any, *, is_typed: bool = False) -> bytes:
+    """`encode_json`, with the marks of `outbox.envelope.unset_fields`."""
+    budget = Budget(payload, "payload", allow_naive=False, is_typed=is_typed)
+    plain = _convert(payload, "payload", budget)
+    return encode_marked(payload, plain) if budget.has_objects else _ENCODER.encode(plain)
 
 
 def to_json(payload: Any, name: str, *, allow_naive: bool = False) -> Any:
     """Return the value that `encode_json` writes, which has only JSON types. Raises as that function does."""
-    budget = Budget(payload, name, allow_naive)
+    return _convert(payload, name, Budget(payload, name, allow_naive))
+
+
+def _convert(payload: Any, name: str, budget: Budget) -> Any:
     plain = _to_json(payload, name, 0, budget)
     if budget.repeated_ids is not None and budget.has_objects:
         check_size(plain, name)
@@ -83,6 +97,8 @@ _MAX_DEPTH = 64
 _MAX_INTEGER_BITS = 13_288  #: 4,000 digits; Python's default limit for reading them is 4,300
 #: Types that msgspec passes through, so that `_to_json` validates them and reports their path.
 _LEAVES = (*WRITTEN_AS_TEXT, *BYTES_TYPES)
+#: Standard types that pydantic reads from their text.
+_READ_FROM_TEXT = (PurePath, ipaddress.IPv4Address, ipaddress.IPv6Address, ipaddress.IPv4Network, ipaddress.IPv6Network)
 
 
 def _to_json(value: Any, path: str, depth: int, budget: Budget) -> Any:
@@ -135,6 +151,8 @@ def _mapping_to_json(value: Mapping[Any, Any], path: str, depth: int, budget: Bu
             name = key
         elif isinstance(key, str):
             name = _to_json(str.__str__(key), f"{path}.<key>", depth, budget)
+        elif budget.is_typed:
+            name = _key_to_json(key, f"{path}.<key>", depth, budget)
         else:
             raise InvalidEvent(path, f"has the key {short_repr(key)}; keys must be strings")
         if type(item) is int and item.bit_length() < 64:  # noqa: SIM114  # one case per line
@@ -146,7 +164,14 @@ def _mapping_to_json(value: Mapping[Any, Any], path: str, depth: int, budget: Bu
     return plain
 
 
-def _sequence_to_json(value: Sequence[Any], path: str, depth: int, budget: Budget) -> list[Any]:
+def _key_to_json(key: Any, path: str, depth: int, budget: Budget) -> str:
+    plain = _to_json(key, path, depth + 1, budget)
+    if isinstance(plain, list | dict):
+        raise InvalidEvent(path, f"is a {type(key).__name__}, which cannot be a key in JSON")
+    return plain if isinstance(plain, str) else _ENCODER.encode(plain).decode()
+
+
+def _sequence_to_json(value: Collection[Any], path: str, depth: int, budget: Budget) -> list[Any]:
     budget.left -= len(value)
     if budget.left < 0:
         budget.measure()
@@ -177,21 +202,54 @@ def _object_to_json(value: Any, path: str, depth: int, budget: Budget) -> Any:
         return _to_json(float(value), path, depth + 1, budget)
     if isinstance(value, WRITTEN_AS_TEXT):
         return _to_text(value, path, budget)
-    if isinstance(value, BYTES_TYPES):
+    if isinstance(value, BYTES_TYPES) and not budget.is_typed:
         raise InvalidEvent(
             path, "is bytes, which JSON cannot represent; make the whole payload bytes with a content_type"
         )
     if isinstance(value, msgspec.Struct):
         return _struct_to_json(value, path, depth, budget)
     if dataclasses.is_dataclass(value) and not isinstance(value, type):
-        fields = {f.name: getattr(value, f.name) for f in dataclasses.fields(value)}
-        return _to_json(fields, path, depth + 1, budget)
+        return _fields_to_json(value, dataclasses.fields(value), path, depth, budget)
     if hasattr(kind, "model_dump") and hasattr(kind, "model_fields"):  # imitates a pydantic model
         budget.has_objects = True
         return _to_json(value.model_dump(by_alias=True), path, depth + 1, budget)
     if _is_lazy_text(value):
         return _to_json(str(value), path, depth + 1, budget)
-    raise InvalidEvent(path, f"is a {kind.__name__}, which cannot be encoded as JSON")
+    if budget.is_typed:
+        return _typed_to_json(value, path, depth, budget)
+    raise _unsupported(value, path)
+
+
+def _fields_to_json(value: Any, fields: Iterable[Any], path: str, depth: int, budget: Budget) -> Any:
+    members = {field.name: item for field in fields if (item := getattr(value, field.name)) is not msgspec.UNSET}
+    return _to_json(members, path, depth + 1, budget)
+
+
+def _typed_to_json(value: Any, path: str, depth: int, budget: Budget) -> Any:
+    """Convert the remaining types that msgspec or pydantic decodes."""
+    if isinstance(value, COLLECTIONS):
+        return _sequence_to_json(value, path, depth, budget)
+    if isinstance(value, (timedelta, *BYTES_TYPES)):
+        return _to_json(msgspec.to_builtins(value), path, depth, budget)
+    if isinstance(value, msgspec.Raw):
+        return _to_json(_decode_raw(value, path), path, depth + 1, budget)
+    if hasattr(type(value), "__attrs_attrs__"):
+        budget.has_objects = True  # `check_size` does not see its fields
+        return _fields_to_json(value, value.__attrs_attrs__, path, depth, budget)
+    if isinstance(value, _READ_FROM_TEXT) or type(value).__module__ == "pydantic.networks":
+        return _to_json(str(value), path, depth, budget)
+    raise _unsupported(value, path)
+
+
+def _decode_raw(value: msgspec.Raw, path: str) -> Any:
+    try:
+        return decode_json(bytes(value))
+    except (ValueError, RecursionError):
+        raise InvalidEvent(path, "is not valid JSON") from None
+
+
+def _unsupported(value: Any, path: str) -> InvalidEvent:
+    return InvalidEvent(path, f"is a {type(value).__name__}, which cannot be encoded as JSON")
 
 
 def _to_text(value: uuid.UUID | Decimal | date | time, path: str, budget: Budget) -> str:
@@ -234,8 +292,8 @@ def _struct_to_json(value: msgspec.Struct, path: str, depth: int, budget: Budget
 
 
 def _struct_field_to_json(path: str, depth: int, budget: Budget, value: object) -> Any:
-    """msgspec refuses lazy strings, and the subclasses of date and datetime that a test's frozen clock may return."""
-    if not isinstance(value, date) and not _is_lazy_text(value):
+    """msgspec refuses Raw, lazy strings, and the subclasses of date and datetime that a frozen clock may return."""
+    if not isinstance(value, date | msgspec.Raw) and not _is_lazy_text(value):
         raise TypeError(f"Encoding objects of type {type(value).__name__} is unsupported")
     return _to_json(value, path, depth + 1, budget)
 

@@ -20,7 +20,10 @@ import msgspec
 from msgspec import inspect as types
 
 from outbox.envelope.events import Envelope
+from outbox.envelope.payload import encode_json
 from outbox.envelope.pydantic_json import LOSSLESS, is_pydantic
+from outbox.envelope.type_hints import contains_pydantic, contains_union_of_objects
+from outbox.envelope.unset_fields import restore_unset
 from outbox.envelope.validation import is_json
 from outbox.errors import PayloadMismatch, SettingsError
 
@@ -33,6 +36,10 @@ _ANY = types.AnyType()
 #: The only msgspec message that quotes the payload.
 _QUOTING = re.compile(r"(Invalid (?:enum )?value) .*", re.DOTALL)
 _ERROR_PATH = re.compile(r"(.*) - at `(?:(key)` in `)?\$(.*)`", re.DOTALL)
+_UNION_REMEDY = (
+    "A union of several classes needs pydantic models, pydantic dataclasses (pydantic.dataclasses.dataclass) "
+    "or msgspec Structs with tag=True"
+)
 
 
 class Payload:
@@ -63,7 +70,7 @@ class Payload:
         if not is_json(content_type):
             raise PayloadMismatch("payload", f"is {content_type}, but the handler expects JSON")
         try:
-            return self._read(data)
+            return with_unset_fields(self._read(data), data)
         except PayloadMismatch:
             raise
         except Exception as error:  # a custom validator, whose message may quote the value
@@ -91,9 +98,14 @@ def decoder_of(kind: Any) -> Payload | None:
         raise SettingsError(f"{inspect.formatannotation(kind)} cannot be the type of a payload: {error}") from error
 
 
-def is_record(kind: type) -> bool:
-    """Return whether a class is a Struct, a dataclass or a pydantic model."""
-    return issubclass(kind, msgspec.Struct) or dataclasses.is_dataclass(kind) or is_pydantic(kind)
+def with_unset_fields(value: Any, data: bytes) -> Any:
+    """Return a value that was decoded from `data`, after unsetting the fields that the producer had not set."""
+    restore_unset(value, data, _encode_member)
+    return value
+
+
+def _encode_member(value: Any) -> bytes:
+    return encode_json(value, allow_naive=True, is_typed=True)
 
 
 def value_reader(kind: Any, *, allow_naive: bool = False) -> Callable[[bytes], Any]:
@@ -102,10 +114,12 @@ def value_reader(kind: Any, *, allow_naive: bool = False) -> Callable[[bytes], A
         return _pydantic_reader(kind).read
     try:
         return _msgspec_reader(kind, allow_naive)
-    except TypeError:  # msgspec supports no union of models, for example
-        if not _contains_pydantic(kind, set()):
-            raise
-        return _pydantic_reader(kind).read
+    except TypeError as error:  # msgspec supports no union of models, for example
+        if contains_pydantic(kind):
+            return _pydantic_reader(kind).read
+        if contains_union_of_objects(kind):
+            raise TypeError(f"{error}. {_UNION_REMEDY}") from None
+        raise
 
 
 def _pydantic_reader(kind: Any) -> PydanticReader:
@@ -280,19 +294,3 @@ def is_pydantic_type(kind: Any) -> bool:
     if isinstance(cls, msgspec.StructMeta):  # pydantic cannot decode a generic Struct, whatever its arguments are
         return False
     return is_pydantic(cls) or any(map(is_pydantic_type, typing.get_args(kind)))
-
-
-def _contains_pydantic(kind: Any, seen: set[type]) -> bool:
-    """Return whether a pydantic class occurs in a type's arguments or fields, at any depth."""
-    parts = list(typing.get_args(kind))
-    cls = typing.get_origin(kind) or kind
-    if is_pydantic(cls):
-        return True
-    if hasattr(cls, "__value__"):  # an alias declared with the `type` statement
-        members = [cls.__value__]
-    else:
-        members = list(typing.get_type_hints(cls).values()) if isinstance(cls, type) else []
-    if members and cls not in seen:
-        seen.add(cls)
-        parts += members
-    return any(_contains_pydantic(part, seen) for part in parts)

@@ -39,9 +39,36 @@ def is_pydantic(kind: Any) -> bool:
     return hasattr(kind, "__pydantic_validator__")
 
 
+@functools.lru_cache(maxsize=512)
+def is_model(kind: Any) -> bool:
+    """Return whether a class is a pydantic model. Unlike a dataclass, it knows which fields are set."""
+    return is_pydantic(kind) and hasattr(kind, "model_fields_set")
+
+
+@functools.lru_cache(maxsize=512)
+def is_root_model(kind: Any) -> bool:
+    """Return whether a class is a ``RootModel``, which is written as its only field."""
+    return is_model(kind) and bool(kind.__pydantic_root_model__)
+
+
+def field_value(record: Any, name: str) -> Any:
+    """Return a field's value or None, without warning of a deprecated field or loading a SQLModel column."""
+    if is_model(type(record)):
+        return vars(record).get(name)
+    return getattr(record, name, None)
+
+
+@functools.lru_cache(maxsize=512)
 def is_table(kind: Any) -> bool:
     """Return whether a class is a SQLModel table model."""
     return hasattr(kind, "__table__") and hasattr(kind, "model_fields")
+
+
+def set_fields(model: Any) -> set[str]:
+    """Return the names of a model's set fields. SQLModel omits the columns that it loads, but they are no defaults."""
+    if is_table(type(model)) and sys.modules["sqlalchemy"].inspect(model).has_identity:
+        return set(type(model).model_fields)
+    return set(model.model_fields_set)
 
 
 def dump(value: Any, path: str, fallback: Callable[[Any], Any], allow_naive: bool) -> Any:

@@ -283,8 +283,10 @@ class _Layout:
             if field.name in row.model_fields_set and value is not self.cls.model_fields[field.name].default:
                 data = _put(data, field.accepted[0], value)
         validated = self.cls.model_validate(data)
+        provided = set(row.model_fields_set)
         for field in self._fields:
             setattr(row, field.name, getattr(validated, field.name))
+        row.model_fields_set.intersection_update(provided)  # assignment has added every field
 
 
 def _mismatch(error: ValidationError, path: str) -> PayloadMismatch:

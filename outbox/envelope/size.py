@@ -60,14 +60,15 @@ class Budget:
         converted: (original, JSON value) by ID and depth, so that shared values are converted once. Holding the
             original keeps its ID unique.
         has_objects: Serializers were called, whose output the payload's own size does not predict.
-        allow_naive: See `encode_json`.
+        allow_naive, is_typed: See `encode_json`.
     """
 
-    __slots__ = ("_name", "_payload", "allow_naive", "converted", "has_objects", "left", "repeated_ids")
+    __slots__ = ("_name", "_payload", "allow_naive", "converted", "has_objects", "is_typed", "left", "repeated_ids")
 
-    def __init__(self, payload: Any, name: str, allow_naive: bool) -> None:
+    def __init__(self, payload: Any, name: str, allow_naive: bool, is_typed: bool = False) -> None:
         self._payload, self._name, self.has_objects = payload, name, False
         self.allow_naive = allow_naive
+        self.is_typed = is_typed
         self.left: float = _FREE_UNITS
         self.repeated_ids: set[int] | None = None
         self.converted: dict[tuple[int, int], tuple[Any, Any]] = {}

@@ -588,9 +588,9 @@ def test_tag_takes_every_form_of_a_uuid(text):
 @pytest.mark.parametrize("free_units", [0, 20, 10_000])
 def test_limit_is_exact(kind, value, free_units, monkeypatch):
     monkeypatch.setattr("outbox.envelope.size._FREE_UNITS", free_units)
-    size = len(job_of(taking(kind), value).data)
+    size = len(job_of(taking(kind), value).data.replace(b"\t", b""))  # the marks of unset fields do not count
     build = functools.partial(Arguments(taking(kind)).job, {"value": value}, queue="work", type="task")
-    assert len(build(size).data) == size
+    assert len(build(size).data.replace(b"\t", b"")) == size
     with pytest.raises(InvalidEvent, match="max_payload_bytes"):
         build(size - 1)
 
