@@ -12,7 +12,7 @@ from collections.abc import Iterator
 from contextlib import closing, contextmanager
 
 from outbox.envelope import DEFAULT_MAX_PAYLOAD_BYTES, Job, check_queue
-from outbox.envelope.events import mark_recorded
+from outbox.envelope.events import mark_recorded, payload_size
 from outbox.errors import InvalidEvent
 from outbox.settings import check_prefix, redis_address
 from outbox.transport import JobState, ListTransport, Router
@@ -38,7 +38,7 @@ def enqueue(redis: str | ListTransport | Router, *jobs: Job, prefix: str = "") -
     for job in jobs:
         if not isinstance(job, Job):
             raise TypeError(f"enqueue takes Jobs (a list as *jobs), not {type(job).__name__}")
-        if len(job.data) > DEFAULT_MAX_PAYLOAD_BYTES:
+        if payload_size(job) > DEFAULT_MAX_PAYLOAD_BYTES:
             raise InvalidEvent(
                 "payload", f"has {len(job.data)} bytes, more than the limit of {DEFAULT_MAX_PAYLOAD_BYTES}"
             )

@@ -19,7 +19,7 @@ import psycopg
 
 from outbox.envelope import DEFAULT_MAX_PAYLOAD_BYTES, Event
 from outbox.envelope.context import with_context
-from outbox.envelope.events import mark_recorded
+from outbox.envelope.events import mark_recorded, payload_size
 from outbox.errors import InvalidEvent
 from outbox.inserts import DRIVERS, InsertRow, insert, insert_expression, insert_parameters
 from outbox.loggers import Logger
@@ -168,7 +168,7 @@ class Writer:
         for event in events:
             if not isinstance(event, Event):
                 raise TypeError(f"record takes Events (a list as *events), not {type(event).__name__}")
-            if len(event.data) > self.max_payload_bytes:
+            if payload_size(event) > self.max_payload_bytes:
                 raise InvalidEvent(
                     "payload",
                     f"has {len(event.data)} bytes, more than the limit of {self.max_payload_bytes}; store the data and "
