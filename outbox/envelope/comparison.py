@@ -69,7 +69,7 @@ class _Comparison:
     is_in_model: bool = False  #: pydantic has written the value
 
     def compare(self, given: Any, received: Any, is_untyped: bool) -> None:
-        kind = type(received)
+        kind = received.__class__
         if (fields := _compared_fields(kind)) is not None:
             self._compare_record(given, received, fields)
         elif isinstance(received, _SEQUENCES) and isinstance(given, _SEQUENCES):
@@ -126,7 +126,7 @@ class _Comparison:
                 raise _Difference("would arrive with different members; annotate it with their exact type")
 
     def _compare_record(self, given: Any, received: Any, fields: list[_Field]) -> None:
-        kind = type(received)
+        kind = received.__class__
         if self.is_event and is_model(kind) and isinstance(given, Mapping):
             written = received.model_dump(mode="json", by_alias=True, exclude_unset=True)
             _compare_dump(given, written, received, "")
@@ -167,7 +167,7 @@ class _Comparison:
 def _compare_unset(given: Any, received: Any, fields: list[_Field]) -> None:
     """Refuse an unset field that could not be marked. A model that is not written as an object is a single value."""
     gained = received.model_fields_set - set_fields(given)
-    if not gained or is_root_model(type(given)):
+    if not gained or is_root_model(given.__class__):
         return
     for field in fields:
         if field.name in gained and isinstance(to_json(given, "", allow_naive=True), dict):
@@ -184,7 +184,7 @@ def _compare_dump(given: Any, written: Any, received: Any, path: str) -> None:
     """
     if given == written:
         return
-    if is_root_model(type(received)):
+    if is_root_model(received.__class__):
         received = received.root
     if isinstance(given, Mapping) and isinstance(written, dict):
         members = _members_by_key(received, written)
@@ -208,7 +208,7 @@ def _members_by_key(value: Any, written: dict[str, Any]) -> dict[Any, Any]:
     if is_pydantic(type(value)):
         fields = type(value).__pydantic_fields__.items()
         return {field.serialization_alias or name: field_value(value, name) for name, field in fields}
-    return {field.name: getattr(value, field.name, None) for field in _compared_fields(type(value)) or ()}
+    return {field.name: getattr(value, field.name, None) for field in _compared_fields(value.__class__) or ()}
 
 
 @functools.lru_cache(maxsize=512)

@@ -53,7 +53,7 @@ def is_root_model(kind: Any) -> bool:
 
 def field_value(record: Any, name: str) -> Any:
     """Return a field's value or None, without warning of a deprecated field or loading a SQLModel column."""
-    if is_model(type(record)):
+    if is_model(record.__class__):
         return vars(record).get(name)
     return getattr(record, name, None)
 
@@ -66,7 +66,7 @@ def is_table(kind: Any) -> bool:
 
 def set_fields(model: Any) -> set[str]:
     """Return the names of a model's set fields. SQLModel omits the columns that it loads, but they are no defaults."""
-    if is_table(type(model)) and sys.modules["sqlalchemy"].inspect(model).has_identity:
+    if is_table(model.__class__) and sys.modules["sqlalchemy"].inspect(model).has_identity:
         return set(type(model).model_fields)
     return set(model.model_fields_set)
 
@@ -138,7 +138,7 @@ def table_rows(value: Any) -> Iterator[Any]:
         if type(item) in _LEAVES or id(item) in seen:
             continue
         seen.add(id(item))
-        if is_table(type(item)):
+        if is_table(item.__class__):
             yield item
         else:
             pending.extend(_members(item).values())

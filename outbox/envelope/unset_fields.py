@@ -33,7 +33,7 @@ def encode_marked(value: Any, plain: Any) -> bytes:
     unset = []
     for model, node in _models(value, plain, zip):
         fields_set = set_fields(model)
-        for name, keys in _field_keys(type(model)):
+        for name, keys in _field_keys(model.__class__):
             if name not in fields_set and (key := _find(keys, node)) is not None:
                 unset.append((node, key))
     for node, key in reversed(unset):  # a value is encoded after the marks within it
@@ -72,11 +72,11 @@ def _models(value: Any, plain: Any, pair_set: _SetPairer) -> Iterator[tuple[Any,
         value, node = pending.pop()
         if type(node) not in _CONTAINERS:
             continue
-        if is_root_model(type(value)):
+        if is_root_model(value.__class__):
             pending.append((value.root, node))
         elif id(node) not in seen:
             seen.add(id(node))
-            if is_model(type(value)) and type(node) is dict:
+            if is_model(value.__class__) and type(node) is dict:
                 yield value, node
             pending.extend(_members(value, node, pair_set))
 
@@ -98,9 +98,9 @@ def _members(value: Any, node: Any, pair_set: _SetPairer) -> Iterator[tuple[Any,
         has_tag = value.__struct_config__.tag is not None
         yield from zip(msgspec.structs.astuple(value), node[has_tag:], strict=False)
     else:
-        if is_model(type(value)) and value.model_extra and type(node) is dict:
+        if is_model(value.__class__) and value.model_extra and type(node) is dict:
             yield from ((member, node.get(name)) for name, member in value.model_extra.items())
-        yield from _by_key([(field_value(value, name), keys) for name, keys in _field_keys(type(value))], node)
+        yield from _by_key([(field_value(value, name), keys) for name, keys in _field_keys(value.__class__)], node)
 
 
 def _by_key(members: list[tuple[Any, tuple[Any, ...]]], node: Any) -> Iterator[tuple[Any, Any]]:
@@ -132,7 +132,7 @@ def _find(keys: tuple[Any, ...], node: _Object) -> str | None:
 
 def _keys_with_extras(model: Any) -> list[tuple[str, tuple[Any, ...]]]:
     """A field of the producer's class may be an extra of the consumer's."""
-    return _field_keys(type(model)) + [(name, (name,)) for name in model.model_extra or ()]
+    return _field_keys(model.__class__) + [(name, (name,)) for name in model.model_extra or ()]
 
 
 @functools.lru_cache(maxsize=512)
