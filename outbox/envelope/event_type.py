@@ -8,7 +8,7 @@ import sys
 import uuid
 from collections.abc import Mapping
 from datetime import datetime
-from typing import Any, Generic, overload
+from typing import Any, Generic, Protocol, TypedDict, Unpack, overload
 
 from outbox.envelope.comparison import check_equal
 from outbox.envelope.events import Event, explaining_job_fields, uuid7, with_payload
@@ -24,6 +24,23 @@ else:
     from typing_extensions import TypeVar
 
 T = TypeVar("T", default=Any)
+
+
+class _Model(Protocol):
+    def model_dump(self) -> Any: ...
+
+
+_M = TypeVar("_M", bound=_Model)
+
+
+class _Fields(TypedDict, total=False):
+    key: str | int | uuid.UUID | None
+    version: int | None
+    id: uuid.UUID | None
+    time: datetime | None
+    source: str | None
+    headers: Mapping[str, str] | None
+    content_type: str | None
 
 
 class EventType(Generic[T]):
@@ -61,6 +78,12 @@ class EventType(Generic[T]):
         except SettingsError as error:
             raise InvalidEvent("payload", str(error)) from error.__cause__
         self._is_untyped = contains_any(payload)
+
+    @overload
+    def __call__(self, payload: T, **fields: Unpack[_Fields]) -> Event: ...
+
+    @overload
+    def __call__(self: EventType[_M], payload: dict[str, Any], **fields: Unpack[_Fields]) -> Event: ...
 
     @explaining_job_fields
     def __call__(

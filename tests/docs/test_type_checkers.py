@@ -26,6 +26,7 @@ Errors = dict[tuple[str, int], str]
 MISTAKES = """
 from dataclasses import dataclass
 
+from pydantic import BaseModel
 from sqlalchemy.ext.asyncio import AsyncSession
 from sqlalchemy.orm import Session
 
@@ -39,12 +40,18 @@ class Refund:
     cents: int
 
 
+class Patch(BaseModel):
+    name: str | None = None
+
+
+PATCHED = EventType("people", "person.patched", Patch)
 EITHER = EventType[Payment | Refund]("payments", "payment.changed", Payment | Refund)
 
 
 async def produce(session: Session, async_session: AsyncSession, payment: Payment) -> None:
     record(session, RECEIVED(payment, key=7, version=1), EITHER(payment), EITHER(Refund(1)))
     await record_async(async_session, RECEIVED(payment))
+    record(session, PATCHED(Patch()), PATCHED(Patch().model_dump(exclude_unset=True), key=7))
     record(session, RECEIVED(Refund(1)))  # wrong
     record(session, RECEIVED({"amount": "1"}))  # wrong
     record(session, EITHER("1"))  # wrong

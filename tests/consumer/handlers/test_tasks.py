@@ -154,7 +154,7 @@ def test_options_accumulate_on_a_copy(app):
         ({"order_id": True}, InvalidEvent, "payload.order_id: Expected `int`, got `bool`"),
         ({"order_id": Order()}, InvalidEvent, "payload.order_id: is a Order"),
         ({"order_id": 1, "lines": [{"sku": 1}]}, InvalidEvent, r"payload.lines\[0\].sku: Expected `str`"),
-        ({"order_id": 1, "untyped": [{"a": Color.RED}]}, InvalidEvent, r"payload.untyped\[0\].a: .* would arrive as str"),
+        ({"order_id": 1, "untyped": [{"a": Color.RED}]}, InvalidEvent, r"payload.untyped\[0\].a: .* arrive as str"),
         ({"order_id": 1, "name": uuid.uuid4()}, InvalidEvent, "payload.name: Expected `str`, got `uuid`"),
     ],
 )
