@@ -40,7 +40,7 @@ class Consumer(Definition):
         queues: The queues to read, instead of topics. A queue has one consumer.
         start: Where to begin in a topic that is new to this consumer. ``"earliest"`` backfills every event that the
             outbox retains, and ``"latest"`` skips those that were published before the consumer's first start.
-            By default it begins with the events still in Redis, and reports any that it skipped.
+            Without it, a topic is not read if the consumer would skip events that the outbox retains.
         retry: The default retry policy for its handlers.
         database: The application's SQLAlchemy engine, sessionmaker or scoped session, sync or async; Flask-SQLAlchemy's
             ``db``; or a Django alias. Everything that a handler does through it joins the event's transaction. It is

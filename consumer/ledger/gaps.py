@@ -4,6 +4,8 @@ Invariants:
 
 * A stream has at most one gap per consumer and state: ``pending`` is being backfilled, ``skipped`` predates the
   consumer's first start, and ``expired`` is beyond the outbox's retention.
+* A skipped gap has the cause ``unverified`` while it guards the consumer's start, and otherwise ``late``. Workers of
+  0.8.0 accept no further cause, and ignore that of a skipped gap.
 * Every change of a gap's range replaces `request` and is conditional on its old value. A reply from the relay therefore
   takes effect at most once, and never on a gap that was reopened since.
 * A stream's position (``consumer_positions``) is not past its pending gap. If a failover undoes a page of the backfill
@@ -58,6 +60,16 @@ class Gap:
     opened_at: datetime
     idle_seconds: float | None
 
+    @property
+    def guards_start(self) -> bool:
+        """Whether the consumer stated no ``start``, and has yet to begin with the stream."""
+        return self.state == "skipped" and self.cause == "unverified"
+
+    @property
+    def needs_start(self) -> bool:
+        """Whether the consumer does not read the topic, because it would skip events that the outbox retains."""
+        return self.guards_start and bool(self.events)
+
 
 @dataclass(frozen=True, slots=True)
 class ExpiredRange:
@@ -83,8 +95,8 @@ def list_gaps(connection: Connection, schema: str, consumer: str | None = None) 
 
 
 def pending_streams(gaps: Iterable[Gap]) -> list[str]:
-    """Return the streams whose events the outbox must retain for a backfill."""
-    return [gap.stream for gap in gaps if gap.state == "pending"]
+    """Return the streams whose events the outbox must retain for a backfill, or for the choice of ``start``."""
+    return list(dict.fromkeys(gap.stream for gap in gaps if gap.state == "pending" or gap.needs_start))
 
 
 class Gaps(ConsumerQueries):
@@ -154,25 +166,58 @@ class Gaps(ConsumerQueries):
         """
         return [topic for (topic,) in self._run(connection, statement, (list(topics), self.consumer))]
 
-    def skip(self, connection: Connection, stream: str, through: int | None, remainder: int) -> None:
-        """Record where a new consumer begins to read, unless another worker already has."""
+    def skip(
+        self, connection: Connection, stream: str, through: int | None, remainder: int, *, guard: bool = False
+    ) -> None:
+        """Record where a new consumer begins to read, unless another worker already has.
+
+        Args:
+            guard: See `Gap.guards_start`. It does not apply to a returning consumer, which has a position.
+        """
         statement = """
             INSERT INTO {consumer_gaps} (consumer, stream, state, cause, through, remainder)
-            VALUES (%(consumer)s, %(stream)s, 'skipped', 'late', %(through)s, %(remainder)s) ON CONFLICT DO NOTHING
+            SELECT %(consumer)s, %(stream)s, 'skipped', CASE WHEN %(guard)s AND NOT EXISTS (
+                SELECT FROM {consumer_positions} WHERE consumer = %(consumer)s AND stream = %(stream)s
+            ) THEN 'unverified' ELSE 'late' END, %(through)s, %(remainder)s
+            ON CONFLICT DO NOTHING
         """
-        self._transact(connection, statement, stream=stream, through=through, remainder=remainder)
+        self._transact(connection, statement, stream=stream, through=through, remainder=remainder, guard=guard)
+
+    def end_guard(self, connection: Connection, stream: str) -> None:
+        """Let the consumer read a stream, and have its skipped events counted again."""
+        statement = """
+            UPDATE {consumer_gaps} SET cause = 'late', events = NULL, sample = DEFAULT, request = DEFAULT
+            WHERE consumer = %(consumer)s AND stream = %(stream)s AND state = 'skipped' AND cause = 'unverified'
+        """
+        self._transact(connection, statement, stream=stream)
+
+    def backdate_start(self, connection: Connection, topic: str, streams: Sequence[str], now_ms: int) -> None:
+        """Store as a topic's start time when the first skipped gap of its streams was opened, unless it has one.
+
+        Args:
+            now_ms: A recent time by the clock of Redis.
+        """
+        statement = """
+            UPDATE {consumer_retention} SET start_time = to_timestamp(%(now)s / 1000.0) - (
+                SELECT clock_timestamp() - min(opened_at) FROM {consumer_gaps}
+                WHERE consumer = %(consumer)s AND stream = ANY (%(streams)s::text[]) AND state = 'skipped'
+            )
+            WHERE consumer = %(consumer)s AND topic = %(topic)s AND start_time IS NULL
+        """
+        self._transact(connection, statement, topic=topic, streams=list(streams), now=now_ms)
 
     def update(self, connection: Connection, gap: Gap, *, progress: bool, expired: ExpiredRange | None = None) -> bool:
         """Store a gap's cause, range, count and sample under a new request. Return False if its request is outdated."""
         statement = """
             UPDATE {consumer_gaps}
-            SET cause = %(cause)s, after = %(after)s, through = %(through)s, events = %(events)s,
-                sample = %(sample)s::uuid[], request = DEFAULT,
+            SET cause = %(cause)s, after = %(after)s, through = %(through)s, remainder = %(remainder)s,
+                events = %(events)s, sample = %(sample)s::uuid[], request = DEFAULT,
                 progress_at = CASE WHEN %(progress)s THEN clock_timestamp() ELSE progress_at END
         """
-        values = {"cause": gap.cause, "after": gap.after, "through": gap.through, "events": gap.events}
+        values = {"cause": gap.cause, "after": gap.after, "through": gap.through, "remainder": gap.remainder}
+        sample = uuid_array(gap.sample)
         return self._change(
-            connection, statement, gap, expired, sample=uuid_array(gap.sample), progress=progress, **values
+            connection, statement, gap, expired, events=gap.events, sample=sample, progress=progress, **values
         )
 
     def close(self, connection: Connection, gap: Gap, expired: ExpiredRange | None = None) -> bool:

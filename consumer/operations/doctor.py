@@ -8,7 +8,6 @@ from typing import cast
 
 from consumer.handlers import Consumer
 from consumer.ledger import Connection, Ledger, Operations, RetentionHolder
-from consumer.ledger.operator.gap_reports import summarize_gap
 from consumer.ledger.operator.inspection import pauses, summarize_failures
 from consumer.ledger.outboxes import KnownOutbox
 from consumer.ledger.roles import CONSUMING, DEAD_LETTERS, MAINTENANCE, ROLES
@@ -17,6 +16,7 @@ from consumer.operations.checkpoint_checks import check_checkpoints
 from consumer.operations.connection_checks import check_connections
 from consumer.operations.feeds import check_feeds
 from consumer.operations.publishers import published_outboxes
+from consumer.operations.start_checks import check_new_topics, gap_findings
 from consumer.operations.views import printed_reason
 from consumer.processing.lending.startup import check_django, open_database
 from consumer.settings import ConsumerSettings
@@ -24,7 +24,7 @@ from consumer.worker.maintenance import MARGIN_SECONDS
 from consumer.worker.pausing.limits import has_several_job_types, limit_effect, topics_at_limit
 from consumer.worker.subscription import published_lanes, retention_days_needed
 from outbox.diagnostics.connections import open_transport
-from outbox.diagnostics.judge.consumer_problems import consumer_problems, gap_problem, operator_pause
+from outbox.diagnostics.judge.consumer_problems import consumer_problems, operator_pause
 from outbox.diagnostics.judge.problems import unknown_topic
 from outbox.diagnostics.judge.verdicts import group_missing
 from outbox.doctor import Examination, Finding, Limits, check_functions, clocks, connect, error, ok, warning
@@ -117,6 +117,8 @@ def examine(
             if has_tables:
                 examination.add(check_checkpoints(router, consumer.name, [*streams, *side_streams], settings))
                 examination.add(check_feeds(router, consumer, settings))
+            if has_tables and not hosted:  # a starting worker asks the relay instead
+                examination.add(check_new_topics(router, consumer, streams, settings))
     examination.add(clocks(facts, servers, limits))
     return examination.findings
 
@@ -211,7 +213,7 @@ def _ledger(connection: Connection, consumer: Consumer, settings: ConsumerSettin
         holder = ledger.retention.holder(connection, MARGIN_SECONDS)
         present = ledger.partitions.table.present(connection)
         pause = (pauses(connection, ledger.schema) or {}).get(ledger.consumer)
-        gaps = [gap_problem(found) for gap in ledger.gaps.all(connection) if (found := summarize_gap(gap))]
+        gaps = gap_findings(consumer, ledger.gaps.all(connection))
         copied = [copy.topic for copy in consumer.copies]
         window = settings.dead_letter_window_seconds
         recent = ledger.dead_letters.count_recent(connection, window, settings.dead_letter_limit, copied)

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterator
 
 import psycopg
 import sqlalchemy
@@ -156,31 +156,12 @@ class Maintenance:
                 raw, days * DAY_SECONDS, oldest, has_on_dead, schedules, start_times, copied_topics
             )
             self._start_times.load(raw)
-            if not self._consumer.has_queues and self._consumer.start is None:
-                self._log_new_topics(topic for topic in new if topic not in copied_topics)
             if new:
                 self._gaps.poll_soon()
             has_more = any(since is not None for since, _ in oldest.values()) and self._purge(raw)
             if self._consumer.has_queues:
                 has_more |= self._ledger.admission.purge(raw, _PURGE_ROWS) == _PURGE_ROWS
         return _PURGE_SECONDS if has_more else None
-
-    def _log_new_topics(self, topics: Iterable[str]) -> None:
-        """Log the starting point for new topics, since events that all other groups finished may have been trimmed."""
-        for topic in topics:
-            with contextlib.suppress(TransportError):
-                streams = self._subscription.published_of(topic)
-                events = sum(self._transport.inspect(stream).length for stream in streams)
-                _log.info(
-                    "consumer %s reads topic %s for the first time (events in its stream: %d). "
-                    "To receive older events from the outbox, run: outbox replay --topic %s --group %s",
-                    self._consumer.name,
-                    topic,
-                    events,
-                    topic,
-                    self._consumer.name,
-                    extra={"action": "topic_begun", "topic": topic, "events": events},
-                )
 
     def _purge(self, raw: Connection) -> bool:
         """Purge a bounded amount of data that no consumer in the schema needs. Return whether more may remain."""

@@ -69,7 +69,7 @@ class Parts:
         self.processor = create_processor(context, self.progress.calls.record_own, on_overdue)
         self.start_times = StartTimes(context, self.subscription)
         poller = Poller(context)
-        self.gaps = GapTracker(context, self.subscription, poller, self.start_times.of)
+        self.gaps = GapTracker(context, self.subscription, poller, self.start_times)
         self.checkpointer = Checkpointer(context, self.subscription, gap_opened)
         self.listing = WorkerListing(context, self.progress.calls, lambda: self.checkpointer.server)
         self.deliveries = Deliveries(context, self.checkpointer, self.processor.barrier)

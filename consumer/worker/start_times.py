@@ -7,7 +7,7 @@ database stores. Redis has a copy, because that database may be restored or repl
 Invariants:
 
 * An event whose transaction commits after that time is never skipped.
-* A topic's start time, or the lack of one, is decided once for a consumer's database.
+* A topic's start time, or the lack of one, is decided once for a consumer's database, before it reads the topic.
 * A worker asks only `StartTimes` for it, because a restore can remove it from the database at any moment.
 """
 
@@ -90,6 +90,11 @@ class StartTimes:
         """Whether the consumer is returning. Its positions outlast `consumer forget`."""
         stored = Checkpoints(self._ledger.consumer, self._ledger.schema).load(connection, [])
         return any(stream in stored.positions for stream in streams)
+
+    def backdate(self, connection: Connection, topic: str) -> None:
+        """Store the start time of a topic that has waited for the option. It is the time at which the wait began."""
+        streams = self._subscription.published_of(topic)
+        self._ledger.gaps.backdate_start(connection, topic, streams, self._times.now(streams))
 
     def load(self, connection: Connection) -> None:
         """Adopt the stored times, which may be another worker's, and copy them to Redis."""

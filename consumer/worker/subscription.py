@@ -56,6 +56,7 @@ class Subscription:
         replay_streams: The replay stream of each outbox's topic, by the topic's first lane.
         streams: Both.
         joined: The lanes of the outboxes that have `KnownOutbox.joined`.
+        topics_without_start: The topics that are not read until ``start`` is stated. `StartGuard` sets them.
     """
 
     def __init__(self, context: WorkerContext) -> None:
@@ -68,6 +69,7 @@ class Subscription:
         self.replay_streams: dict[str, str] = {}
         self.streams: list[str] = []
         self.joined: set[str] = set()
+        self.topics_without_start: list[str] = []
         self._usable: list[str] | None = None  # None until the consumer groups are (re)opened
         self._was_opened = False  # this worker's name may be registered in the groups
         self._unreadable: list[str] = []
@@ -93,6 +95,9 @@ class Subscription:
             return f"cannot read {', '.join(self._unreadable)}"
         if self._refused:
             return "Redis refuses to reclaim deliveries"
+        if self.topics_without_start:
+            topics = ", ".join(self.topics_without_start)
+            return f'set start="earliest" or "latest": would skip events of {topics}'
         return None
 
     def published_of(self, topic: str) -> list[str]:

@@ -150,8 +150,8 @@ METRICS: Final = (
         ("consumer", "condition"),
         "streams",
         "consumer",
-        "Streams with events that the consumer's database may lack. condition is backfilling, stalled, skipped or"
-        " expired.",
+        "Streams with events that the consumer's database may lack. condition is backfilling, stalled,"
+        " needs_start, skipped or expired.",
     ),
     Metric(
         "outbox_consumer_operator_pause_seconds",

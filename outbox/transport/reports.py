@@ -118,7 +118,7 @@ class GapSummary:
     """A range of a stream that a consumer's database may lack.
 
     Attributes:
-        condition: ``backfilling``, ``stalled``, ``skipped`` or ``expired``.
+        condition: ``backfilling``, ``stalled``, ``needs_start``, ``skipped`` or ``expired``.
         through: If the range predates the consumer's first start, its last batch.
     """
 

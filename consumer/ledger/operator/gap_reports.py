@@ -11,11 +11,16 @@ from outbox.transport import is_queue, topic_of
 from outbox.transport.naming import outbox_of
 from outbox.transport.reports import GapSummary
 
-CONDITIONS: Final = ("backfilling", "stalled", "skipped", "expired")
+CONDITIONS: Final = ("backfilling", "stalled", "needs_start", "skipped", "expired")
 #: A backfill that has not advanced for this long is reported as stalled.
 STALLED_SECONDS = 120.0
 #: Both have the cause ``restored``, because workers of 0.8.0 accept no further cause.
 _RESTORED = "its database was restored or its group was dropped"
+_CHECK_PROCESSES = (
+    "Check that the consumer and an up-to-date relay are running and not paused, and that both have the permissions "
+    "that `outbox acl` prints"
+)
+STATE_START = 'Set Consumer(start="earliest") to receive them, or start="latest" to skip them'
 
 
 def summarize_gap(gap: Gap) -> GapSummary | None:
@@ -34,6 +39,8 @@ def summarize_gap(gap: Gap) -> GapSummary | None:
             f"retains, because {_RESTORED}",
             f"Repair the data from the producer or from a newer backup, then run: {dismiss}",
         )
+    if gap.guards_start:
+        return _summarize_guard(gap)
     if gap.state == "skipped":
         if not gap.events:
             return None
@@ -63,8 +70,7 @@ def summarize_gap(gap: Gap) -> GapSummary | None:
             "stalled",
             f"consumer {name} needs a {work} of {stream} because {reason}, but it has not advanced for "
             f"{gap.idle_seconds:.0f} s",
-            "Check that the consumer and an up-to-date relay are running and not paused, and that both have the "
-            "permissions that `outbox acl` prints",
+            _CHECK_PROCESSES,
             through,
         )
     if gap.cause == "unverified":
@@ -76,4 +82,27 @@ def summarize_gap(gap: Gap) -> GapSummary | None:
         f"consumer {name} is running a {work} of {stream} because {reason}{events}",
         "No action is needed while the consumer and the relay are running",
         through,
+    )
+
+
+def _summarize_guard(gap: Gap) -> GapSummary | None:
+    unread = f"consumer {gap.consumer} does not read topic {topic_of(gap.stream)}"
+    if gap.events:
+        return GapSummary(
+            gap.stream,
+            "needs_start",
+            f"{unread}, because it states no start and would skip events of {gap.stream} that only the outbox still "
+            f"has (at most {gap.events:,})",
+            STATE_START,
+            gap.through,
+        )
+    # Without an end, the stream is usually empty, and then it is being read.
+    if gap.through is None or gap.idle_seconds is None or gap.idle_seconds <= STALLED_SECONDS:
+        return None
+    return GapSummary(
+        gap.stream,
+        "stalled",
+        f"{unread}, because it states no start, and no relay has told it for {gap.idle_seconds:.0f} s whether it would "
+        f"skip events of {gap.stream}",
+        _CHECK_PROCESSES,
     )

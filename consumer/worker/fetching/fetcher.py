@@ -168,6 +168,7 @@ class Fetcher:
         """Return the deliveries that may run, and release those of the streams that could not be checked."""
         unchecked = self._lost_events.check(found, all_streams=all_streams)
         unchecked |= self._feeds.check(found)  # the check for lost events may have read their owners
+        unchecked |= self._gaps.withheld(found)  # it may learn a start time
         unchecked |= self._start_times.mark(found)
         if unchecked:
             self._deliveries.release(FETCHED, BLOCKED, only=lambda delivery: delivery.stream in unchecked)

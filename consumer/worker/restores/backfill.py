@@ -136,6 +136,8 @@ class Backfiller:
         group = next((group for group in state.groups if group.name == self._consumer.name), None)
         if group is None or state.missing:  # the worker recreates the group, and the relay replaces the entries
             return "processing"
+        if gap.guards_start:  # the group processes nothing before the count
+            return "processed"
         if (group.pending or group.undelivered) and (group.acked or 0) < reply.through:
             return "processing"
         return "processed"

@@ -9,7 +9,7 @@ import logging
 import math
 import uuid
 from collections import Counter
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from dataclasses import dataclass, field
 
 import psycopg
@@ -21,6 +21,9 @@ from consumer.worker.context import WorkerContext
 from consumer.worker.polling import Poller
 from consumer.worker.restores.backfill import Backfiller, mode_of
 from consumer.worker.restores.pending_gaps import PendingGapReporter
+from consumer.worker.restores.start_guard import StartGuard, first_batch
+from consumer.worker.sources import claimed
+from consumer.worker.start_times import StartTimes
 from consumer.worker.subscription import Subscription
 from outbox import clock
 from outbox.errors import NodeUnavailable, StreamUnusable
@@ -28,7 +31,7 @@ from outbox.loggers import Logger
 from outbox.scheduler import Timer
 from outbox.telemetry import OpenGaps
 from outbox.telemetry.repeats import Throttle
-from outbox.transport import streams_of
+from outbox.transport import Delivery, streams_of, topic_of
 
 _log = Logger("consumer.worker")
 
@@ -59,21 +62,11 @@ def record_start(context: WorkerContext, connection: Connection, streams: Sequen
     if consumer.has_queues:
         return
     for stream in streams:
-        context.gateway.ledger.gaps.skip(connection, stream, *_first_batch(context, stream))
-
-
-def _first_batch(context: WorkerContext, stream: str) -> tuple[int | None, int]:
-    """Return the last batch that may have trimmed entries, if known, and the number of its entries that remain."""
-    try:
-        state = context.transport.inspect(stream)
-    except StreamUnusable:
-        return None, 0
-    for group in state.groups:
-        if group.name == context.consumer.name and state.marker and group.delivered is not None:
-            if group.undelivered:  # they belong to the next batch
-                return group.delivered + 1, group.undelivered
-            return group.delivered, group.undelivered
-    return None, 0
+        try:
+            through, remainder = first_batch(context.transport.inspect(stream), consumer.name)
+        except StreamUnusable:
+            through, remainder = None, 0
+        context.gateway.ledger.gaps.skip(connection, stream, through, remainder, guard=consumer.start is None)
 
 
 @dataclass(slots=True)
@@ -84,18 +77,14 @@ class _Request:
 
 
 class GapTracker:
-    """Drives the backfill of a worker's streams.
-
-    Args:
-        start_time_of: See `StartTimes.of`.
-    """
+    """Drives the backfill of a worker's streams."""
 
     def __init__(
         self,
         context: WorkerContext,
         subscription: Subscription,
         poller: Poller,
-        start_time_of: Callable[[str], int | None],
+        start_times: StartTimes,
     ) -> None:
         self._consumer = context.consumer
         self._transport = context.transport
@@ -105,7 +94,8 @@ class GapTracker:
         self._poller = poller
         self._gateway = context.gateway
         self._ledger = context.gateway.ledger
-        self._backfiller = Backfiller(context, subscription, start_time_of)
+        self._backfiller = Backfiller(context, subscription, start_times.of)
+        self._guard = StartGuard(context, subscription, start_times)
         self._pending_gaps = PendingGapReporter(context)
         self._pace = context.pace
         self._timer = Timer()
@@ -127,9 +117,21 @@ class GapTracker:
         self._timer.trigger()
 
     def available_streams(self) -> list[str]:
-        """Return the usable streams that do not await a backfill, or all of them if every one does."""
+        """Return the readable streams that do not await a backfill, or all of them if every one does."""
         usable = self._subscription.usable
+        if self._guard.withheld_topics:
+            usable = [stream for stream in usable if not self._guard.withholds(stream)]
         return [stream for stream in usable if stream not in self._awaiting_backfill] or usable
+
+    def withheld(self, deliveries: Sequence[Delivery]) -> set[str]:
+        """Return the streams whose deliveries must not run; see `StartGuard`. Only a new stream needs a request."""
+        if self._guard.is_idle:
+            return set()
+        streams = {delivery.stream for delivery in claimed(deliveries)}
+        if streams and self._guard.must_check(streams):
+            self.poll_soon()
+            self.run_due()
+        return set(filter(self._guard.withholds, streams))
 
     def run_due(self) -> None:
         """Advance each gap by at most one page, if a poll is due."""
@@ -139,6 +141,7 @@ class GapTracker:
         if self._poller.found.has_gaps:
             self._timer.reset(self._advance())
             return
+        self._guard.clear()
         self._awaiting_backfill = set()
         self._requests = {}
         self._pending_gaps.report([])
@@ -153,6 +156,8 @@ class GapTracker:
             gaps = self._load(connection)
             for gap in gaps:
                 if gap.state == "expired" or (gap.state == "skipped" and gap.events):
+                    continue
+                if gap.state == "pending" and topic_of(gap.stream) in self._guard.withheld_topics:
                     continue
                 try:
                     wait, served = self._step(connection, gap)
@@ -196,7 +201,7 @@ class GapTracker:
             elif gap.events and gap.stream in self._subscription.joined:  # its relay did not know this consumer
                 gaps.reopen_skipped(connection, gap)
                 changed = True
-        if changed:
+        if changed or not self._guard.update(connection, found):
             return self._load(connection)
         return found
 
@@ -258,7 +263,7 @@ class GapTracker:
                 began_after_trimming = gap.cause == "late"
                 if found.condition == "backfilling" and began_after_trimming:  # normal for a new consumer
                     level = logging.INFO
-                elif found.condition == "expired":
+                elif found.condition in ("expired", "needs_start"):
                     level = logging.ERROR
                 else:
                     level = logging.WARNING

@@ -191,6 +191,6 @@ def operator_pause(consumer: ConsumerStatus) -> Finding:
 
 def gap_problem(gap: GapSummary) -> Finding:
     """Report a range of events that a consumer's database may lack."""
-    if gap.condition in ("stalled", "expired"):
+    if gap.condition in ("stalled", "needs_start", "expired"):
         return error("consumer-gap", gap.problem, gap.remedy)
     return warning("consumer-gap", gap.problem, gap.remedy)

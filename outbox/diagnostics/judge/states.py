@@ -232,6 +232,8 @@ class _Observation:
             return "absent", f"no worker is running; {backlog}"
         if pauses := describe_paused_topics(consumer):
             return "failing", "; ".join(pauses.values())
+        if "needs_start" in gaps:
+            return "failing", gaps["needs_start"]
         if failure := describe_failing(consumer, self.thresholds) or gaps.get("stalled") or gaps.get("expired"):
             return "failing", failure
         if lag > RESTART_SECONDS and self._has_gone_silent:
@@ -256,8 +258,9 @@ class _Observation:
         if self._is_paused:
             return
         paused_topics = describe_paused_topics(consumer)
+        without_start = {topic_of(gap.stream) for gap in consumer.gaps if gap.condition == "needs_start"}
         for backlog in self.backlogs:
-            if topic_of(backlog.stream) in paused_topics:
+            if topic_of(backlog.stream) in {*paused_topics, *without_start}:
                 continue
             has_shut_down = backlog.idle_seconds is None and not self._is_alive
             grace = min(max_age, RESTART_SECONDS) if has_shut_down else max_age

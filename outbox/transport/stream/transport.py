@@ -18,7 +18,7 @@ from datetime import datetime
 from functools import cached_property
 from itertools import groupby
 from operator import attrgetter
-from typing import Any
+from typing import Any, Literal, cast
 
 from outbox.errors import GroupLost, TransportError
 from outbox.scheduler import Pace
@@ -38,12 +38,16 @@ from outbox.transport.stream.times import PublicationTimes
 from outbox.transport.types import Claim, Delivery, DeliveryState, Marker, ServerFacts, Settled, StreamState, or_raise
 
 _INSPECT = Script.of("stream/marker", "stream/inspect")
+_HISTORY = Script.of("stream/marker", "stream/history")
 _FORGET = Script.of("stream/forget")
 _DISCARD = Script.of("stream/marker", "stream/discard", flags="allow-oom")
 _DROP = Script.of("stream/drop", flags="allow-oom")
 _HOLD = Script.of("stream/hold")
 #: Idle time set on released deliveries, so that any worker can claim them immediately.
 _LONG_IDLE_MS = 30 * 86_400_000
+
+#: See history.lua.
+History = Literal["empty", "complete", "unknown"]
 
 
 class StreamTransport(RelayedTransport):
@@ -80,6 +84,11 @@ class StreamTransport(RelayedTransport):
         arguments = (keep, "" if needed is None else needed, *groups)
         (reply,) = self._script(_INSPECT, [(stream, arguments)])
         return parse_stream_state(*or_raise(reply))
+
+    def history(self, stream: str) -> History:
+        """Return whether the stream is known to have every event that its outbox retains and has published."""
+        (reply,) = self._script(_HISTORY, [(stream, ())])
+        return cast("History", or_raise(reply).decode())
 
     def first_entry_call(self, stream: str) -> Call:
         """Return a call whose reply is empty if the stream has no entries."""

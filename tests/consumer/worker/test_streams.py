@@ -365,27 +365,21 @@ def test_lanes_that_differ_are_refused(site: StreamHarness, theirs: int, ours: i
 
 
 @pytest.mark.long
-def test_new_topic_and_first_success_are_logged_once(site: StreamHarness, caplog: pytest.LogCaptureFixture) -> None:
+def test_first_success_is_logged_once(site: StreamHarness, caplog: pytest.LogCaptureFixture) -> None:
     def messages(action: str) -> list[str]:
         return [record.getMessage() for record in records(caplog, action)]
 
     caplog.set_level(logging.INFO)
-    relay = site.relay(stream_keep_seconds=0, trim_seconds=0.001, check_seconds=0.02)
+    relay = site.relay()
     first = site.worker(wallet())
     first.run_once()
     for _ in range(2):
         site.record(*five_credits())
         relay.run_once()
         drain(first, 5)
-    eventually(lambda: relay.run_once() and site.redis.xlen(site.key()) == 0)
     site.record(*five_credits()[:3])
     relay.run_once()
-    later = site.worker(wallet(name="reports"))
-    drain(later, 3)
-    site.worker(wallet(name="reports")).run_once()
-    assert [record.__dict__["events"] for record in records(caplog, "topic_begun")] == [0, 3]
-    _, reports = messages("topic_begun")
-    assert f"outbox replay --topic {TOPIC} --group reports" in reports
+    drain(site.worker(wallet(name="reports")), 13)
     assert len(messages("first_published")) == 1
     ledger, reports = messages("first_applied")
     assert "ledger" in ledger

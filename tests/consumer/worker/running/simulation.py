@@ -355,7 +355,7 @@ def _dispatcher(servers: _Servers, concurrency: int, calls: list[Call]) -> Seria
     deliveries = Deliveries(context, checkpointer, barrier)
     subscription: Any = _Inert(is_open=True, claim=servers.claim, unclaimable=servers.unclaimable)
     limits: Any = _Inert(too_many_retries=False, paused_topics={}, topics_with_too_many_dead=[], due_at=_NEVER)
-    gaps: Any = _Inert(available_streams=lambda: sources, due_at=_NEVER)
+    gaps: Any = _Inert(available_streams=lambda: sources, withheld=lambda found: set(), due_at=_NEVER)
     screens: Any = _Inert(check=lambda *arguments, **options: set(), mark=lambda found: set())
     poller: Any = _Inert(found=Findings(), due_at=_NEVER)
     fetcher = Fetcher(
