@@ -63,7 +63,7 @@ class Alarms:
             return not self._has_lost_commits("ledger") or not committed.isdisjoint(_EVENT_ID.findall(line))
         if action in ("database_restored", "gap_backfilling"):
             return not any(map(self._has_lost_commits, named))
-        if action == "gap_skipped":  # true only of a late consumer
+        if action in ("gap_needs_start", "gap_skipped"):  # true only of a late consumer
             return bool(named)
         return action == "gap_expired" or bool(REFUSAL.match(line))
 

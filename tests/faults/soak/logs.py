@@ -35,7 +35,7 @@ JUSTIFIED = {
         "database_restored gap_backfilling backfill_failed events_lost lost_events_recorded "
         "copy_rows_kept"  # `KeptCopy` checks that the insertion of each such row was lost
     ),
-    "dismissed": "gap_skipped",
+    "dismissed": "gap_needs_start",
 }
 #: The error that the handlers raise at random.
 INJECTED = "injected failure"

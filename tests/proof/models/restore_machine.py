@@ -304,16 +304,20 @@ class RestoreMachine(FaultMachine):
     @precondition(lambda self: not self.model.late)
     @rule(dismissed=st.booleans())
     def late_consumer_starts(self, dismissed: bool) -> None:
-        """Add a consumer after the earlier events were trimmed. An operator may dismiss the report of those."""
+        """Add a consumer after the earlier events were trimmed. It waits for a dismissal, unless 0.8.0 started it."""
         self.drain_and_check()
         self.saved = None  # a Redis from before the start would offer the trimmed events to the new group
         self.sandbox.clone("template", LATE)
         late = self.model.late = LateConsumer(self.model.committed - self.system.unread("audit"))
         self.workers["late"] = self.system.worker("late")
-        self.drain_and_check()
-        if dismissed and self.system.results(LATE).has_gap("skipped"):  # retention may have left nothing to report
+        self._drain()
+        if not dismissed:
+            with self.sandbox.connect(LATE) as connection:
+                connection.execute("UPDATE consumer_gaps SET cause = 'late' WHERE state = 'skipped'")
+        elif self.system.results(LATE).has_gap("skipped"):  # retention may have left nothing to report
             self.system.dismiss_gaps("audit", LATE)
             late.is_dismissed = True
+        self.drain_and_check()
 
     # --- retention and idle periods
 

@@ -136,6 +136,7 @@ class ServiceSoak:
 
     def add(self, start):
         self._services.append(self._join(start, self._new_database("consumer", TABLES)))
+        self._services[-1].state_start_if_needed()
         return self._services[-1]
 
     def add_after_flush(self, start):
@@ -148,12 +149,14 @@ class ServiceSoak:
         self._services.append(self._join(start, database))
         for relay in relays:
             relay.send_signal(signal.SIGCONT)
+        self._services[-1].state_start_if_needed()
 
     def rename(self, start):
         service = self._services[0]
         self._record("renamed", service.name)
         self._remove(service)
         self._services.append(self._join(start, service.database))
+        self._services[-1].state_start_if_needed()
 
     def drop_running(self):
         service = self._rng.choice(self._services)

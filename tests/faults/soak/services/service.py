@@ -32,12 +32,26 @@ class Service:
     def join(self, delay_seconds):
         """Start for the first time, and wait until the database has recorded that."""
         self.start(delay_seconds=delay_seconds)
-        registered = "SELECT extract(epoch FROM clock_timestamp())::float8 FROM consumer_retention WHERE consumer = %s"
-        registered_at = eventually(lambda: self.database.one(registered, self.name), message=f"{self.name} has joined")
-        if self._start is None:
-            self._owed_since = registered_at
-        elif self._start == "latest":
+        registered = "SELECT count(*) FROM consumer_retention WHERE consumer = %s"
+        eventually(lambda: self.database.one(registered, self.name), message=f"{self.name} has joined")
+        if self._start == "latest":
             self._owed_since = self.database.one("SELECT started_at FROM starts WHERE consumer = %s", self.name)
+
+    def state_start_if_needed(self):
+        """Wait until the worker has decided about its topics. If one needs ``start``, restart it with "earliest"."""
+
+        def guards():
+            return [gap for gap in list_gaps(self.database.db, "public", self.name) if gap.guards_start]
+
+        def is_decided():
+            found = guards()
+            return not found or any(gap.needs_start for gap in found)
+
+        eventually(is_decided, 60, message=f"{self.name} has checked its topics")
+        if guards():
+            self.stop()
+            self._options["start"] = "earliest"
+            self.start()
 
     def start(self, topics=TOPICS, delay_seconds=0):
         options = self._options | {"topics": topics, "delay_seconds": delay_seconds}
@@ -56,6 +70,6 @@ class Service:
         if self._start is None:  # its handler might also need events of the copy's topic, so their gap is a true report
             gaps = [gap for gap in gaps if (gap.stream, gap.state) != (products.TOPIC, "skipped")]
         evidence = verdict.violations(
-            journal, self.effects(), gaps, start=self._start, owed_since=self._owed_since, forbidden=self._forbidden
+            journal, self.effects(), gaps, owed_since=self._owed_since, forbidden=self._forbidden
         )
         return [f"{self.name} {name} ({len(cases)}), such as {cases[0]}" for name, cases in evidence.items()]

@@ -3,10 +3,7 @@
 from collections import Counter
 from typing import NamedTuple
 
-from outbox.transport.naming import outbox_of, topic_of
-
 MISSED = "missed events that it must receive"
-UNREPORTED = "skipped events without a report"
 APPLIED_TWICE = "applied events twice"
 TOO_OLD = "applied events from before its start"
 UNJUSTIFIED_GAP = "has an unfinished or false gap"
@@ -21,11 +18,10 @@ class Committed(NamedTuple):
     written_at: float
 
 
-def violations(journal, effects, gaps, *, start, owed_since, forbidden):
+def violations(journal, effects, gaps, *, owed_since, forbidden):
     """Return the evidence for each violated invariant.
 
-    The outboxes retain every event. Only a consumer with the default start may therefore report a gap, and only for
-    events from before its first start.
+    The outboxes retain every event, so no gap may remain.
 
     Args:
         effects: The event ID of each effect.
@@ -34,22 +30,10 @@ def violations(journal, effects, gaps, *, start, owed_since, forbidden):
     """
     applied = Counter(effects)
     missing = [event for event in journal if event.event_id not in applied]
-    skipped = Counter()
-    if start is None:
-        skipped.update((event.outbox, event.topic) for event in missing if event.written_at <= owed_since)
-    reported = Counter()
-    unjustified = []
-    for gap in gaps:
-        source = (outbox_of(gap.stream) or "", topic_of(gap.stream))
-        if gap.state == "skipped" and gap.events and skipped[source]:
-            reported[source] += gap.events
-        else:
-            unjustified.append((gap.stream, gap.state, gap.cause, gap.events))
     evidence = {
         MISSED: [event for event in missing if event.written_at > owed_since],
-        UNREPORTED: list((skipped - reported).elements()),
         APPLIED_TWICE: [event_id for event_id, count in applied.items() if count > 1],
         TOO_OLD: [event for event in journal if event.event_id in forbidden and event.event_id in applied],
-        UNJUSTIFIED_GAP: unjustified,
+        UNJUSTIFIED_GAP: [(gap.stream, gap.state, gap.cause, gap.events) for gap in gaps],
     }
     return {name: cases for name, cases in evidence.items() if cases}
