@@ -20,7 +20,6 @@ _CHECK_PROCESSES = (
     "Check that the consumer and an up-to-date relay are running and not paused, and that both have the permissions "
     "that `outbox acl` prints"
 )
-STATE_START = 'Set Consumer(start="earliest") to receive them, or start="latest" to skip them'
 
 
 def summarize_gap(gap: Gap) -> GapSummary | None:
@@ -93,7 +92,7 @@ def _summarize_guard(gap: Gap) -> GapSummary | None:
             "needs_start",
             f"{unread}, because it states no start and would skip events of {gap.stream} that only the outbox still "
             f"has (at most {gap.events:,})",
-            STATE_START,
+            'Set Consumer(start="earliest") to receive them, or start="latest" to skip them',
             gap.through,
         )
     # Without an end, the stream is usually empty, and then it is being read.
