@@ -23,6 +23,8 @@ _log = Logger("outbox.relay")
 _POSITION = re.compile(r"[0-9]{1,18}/([0-9]{1,18}:[0-9A-Za-z-]+)")
 #: Batches from which `count` takes its sample.
 _SAMPLED_BATCHES = 8
+#: How far the clock of Redis may have been ahead of PostgreSQL's when it gave a start time.
+_CLOCK_SKEW_SECONDS = 60.0
 
 
 class BackfillRange:
@@ -130,27 +132,34 @@ class BackfillRange:
 
     def _skip_before_start(self) -> None:
         """Advance past the batches that a consumer with ``start="latest"`` does not want."""
-        times = self._context.transport.publication_times
         if self.request.start_ms is None:
             return
-        # In this order, a delay between the two clocks makes the range longer, never shorter.
-        now = self._context.store.events.now(self._connection).timestamp()
-        elapsed_seconds = (times.now([self.stream]) - self.request.start_ms) / 1000
-        if elapsed_seconds < 0:
+        start = self._start_by_database_clock(self.request.start_ms)
+        if start is None:
             _log.warning(
-                'cannot apply start="latest" of consumer %s to a backfill of stream %s, because the clock of Redis '
-                "is %.0f s before that start. Correct the clock",
+                'cannot apply start="latest" of consumer %s to a backfill of stream %s, because that start is in the '
+                "future by the clocks of both Redis and PostgreSQL",
                 self.consumer,
                 self.stream,
-                -elapsed_seconds,
             )
             return
         self._honors_start = True
-        last = self._batches.last_sealed_before(self._connection, self.after, now - elapsed_seconds)
+        last = self._batches.last_sealed_before(self._connection, self.after, start)
         if last <= self.after:
             return
         if basis := self._batches.up_to(self._connection, last):
             self._advance(last, basis)
+
+    def _start_by_database_clock(self, start_ms: int) -> float | None:
+        """Convert a start time by the clock of Redis to Unix seconds. Return None if no clock has reached it."""
+        # In this order, a delay between the two clocks makes the range longer, never shorter.
+        now = self._context.store.events.now(self._connection).timestamp()
+        elapsed_seconds = (self._context.transport.publication_times.now([self.stream]) - start_ms) / 1000
+        if elapsed_seconds >= 0:
+            return now - elapsed_seconds
+        # The clock of Redis was set back, so it cannot measure that duration.
+        start = start_ms / 1000 - _CLOCK_SKEW_SECONDS
+        return start if start <= now else None
 
     def _starting_position(self) -> str | None:
         """Return the requested position, or an earlier one if its numbers belong to another history of the outbox."""

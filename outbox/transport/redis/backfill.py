@@ -74,7 +74,7 @@ class BackfillReply(msgspec.Struct, frozen=True):
             ``possible``.
         retained_since: Recording time of the oldest retained event in Unix seconds, if `expired` is set.
         acknowledged: The position through which the group has finished the range, unless it has finished none of it.
-        honors_start: For ``count``, the relay applied `BackfillRequest.start_ms`. It cannot if a clock was set back.
+        honors_start: For ``count``, the relay applied `BackfillRequest.start_ms`. It cannot if that is in the future.
     """
 
     id: uuid.UUID

@@ -12,6 +12,7 @@ from outbox import Event, record
 from outbox.errors import NodeUnavailable, TransportUnavailable
 from outbox.operations.admin import drop_group
 from outbox.operations.replay import Selection, replay
+from outbox.relay.recovery import backfill_range
 from outbox.relay.recovery.backfill_range import BackfillRange
 from outbox.store import Store
 from outbox.transport.redis.checkpoints import CheckpointStore
@@ -267,7 +268,8 @@ def test_relay_that_cannot_apply_the_start_is_asked_for_no_backfill(services, mo
     assert services.settle() == []
 
 
-def test_clock_that_was_set_back_is_named_and_brings_no_old_events(services, monkeypatch, caplog):
+@pytest.mark.parametrize("is_restored", [False, True])
+def test_backfill_applies_the_start_after_the_clock_of_redis_was_set_back(services, monkeypatch, caplog, is_restored):
     skip_before_start = BackfillRange._skip_before_start
 
     def with_an_earlier_clock(self):
@@ -276,12 +278,32 @@ def test_clock_that_was_set_back_is_named_and_brings_no_old_events(services, mon
             skip_before_start(self)
 
     monkeypatch.setattr(BackfillRange, "_skip_before_start", with_an_earlier_clock)
+    monkeypatch.setattr(backfill_range, "_CLOCK_SKEW_SECONDS", 0.5)
+    services.start_other()
+    services.outbox.write(5)
+    services.settle()
+    time.sleep(2)
+    services.start(mailer())
+    new = services.outbox.write(2)
+    services.settle()
+    if is_restored:
+        services.database.db.execute("TRUNCATE effects, processed_messages")
+        Ledger("ledger").gaps.open(services.database.db, TOPIC, None, "restored")
+        check(services.workers[-1])
+    services.run_until(lambda: not services.database.gaps() or "skipped" in services.conditions())
+    assert services.settle() == sorted(new)
+    assert not actions(caplog)
+
+
+def test_start_in_the_future_is_named_and_skips_nothing_silently(services, monkeypatch, caplog):
+    convert = BackfillRange._start_by_database_clock
+    monkeypatch.setattr(BackfillRange, "_start_by_database_clock", lambda self, ms: convert(self, ms + 3_600_000))
     services.start_other()
     services.outbox.write(5)
     services.settle()
     services.start(mailer())
     services.run_until(services.conditions)
-    assert "the clock of Redis" in caplog.text
+    assert "is in the future" in caplog.text
     assert services.settle() == []
 
 

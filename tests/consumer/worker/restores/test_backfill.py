@@ -358,7 +358,7 @@ def test_start_earliest_backfills_a_new_consumer_in_order(
 
 @pytest.mark.long
 @pytest.mark.parametrize("remedy", ["replay", "earliest", "dismiss"])
-def test_skipped_events_are_reported_until_resolved(
+def test_events_skipped_under_0_8_0_are_reported_until_resolved(
     site: BackfillHarness, remedy: str, caplog: pytest.LogCaptureFixture
 ) -> None:
     site.start_relay()
@@ -368,6 +368,8 @@ def test_skipped_events_are_reported_until_resolved(
     site.redis.xtrim(site.key(), maxlen=2, approximate=False)
     site.redis.hincrby(f"{site.key()}:relay", "absent", 1)  # as if the relay had trimmed part of the batch
     worker = site.start_worker(late := handlers("late"))
+    worker.run_once()
+    site.db.execute("UPDATE public.consumer_gaps SET cause = 'late'")
     site.run_until(lambda: site.conditions() == ["skipped"] and records(caplog, "gap_skipped"))
     assert [gap.events for gap in site.gaps()] == [11]
     assert levels(site, late) == ["warning"]

@@ -96,7 +96,7 @@ def expire(scene, *, other_topic):
 
 
 def start_late(scene):
-    """Start a consumer that skips three events and applies one. Return the workers, and the skipped IDs."""
+    """Start a consumer that skips three events, as under 0.8.0, and applies one. Return the workers and those IDs."""
     first = Consumer("first", topics=[TOPIC])
     first.ignore("credited")
     workers = [scene.worker(scene.database(), first)]
@@ -105,6 +105,7 @@ def start_late(scene):
     trim(scene, *workers)
     workers.append(scene.worker())
     run_until(scene, workers, lambda: [gap.events for gap in gaps(scene)] == [3])
+    scene.production.db.execute("UPDATE consumer_gaps SET cause = 'late'")
     scene.publish(1)
     trim(scene, *workers)
     check(workers[1])
