@@ -10,6 +10,7 @@
 local stream = read_stream()
 if not stream or stream['entries-added'] == 0 then return 'empty' end
 if stream['entries-added'] ~= stream['length'] then return 'unknown' end
-local late = call('XRANGE', LATE, '-', '+', 'COUNT', 1)[1]
-if late and to_table(late[2])['first'] == stream['recorded-first-entry-id'] then return 'unknown' end
+local first = stream['recorded-first-entry-id']
+local late = call('XRANGE', LATE, first, '+', 'COUNT', 1)[1]  -- earlier ranges belong to a stream that was deleted
+if late and not earlier(first, to_table(late[2])['first']) then return 'unknown' end
 return 'complete'

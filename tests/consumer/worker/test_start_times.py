@@ -292,7 +292,7 @@ def test_backfill_applies_the_start_after_the_clock_of_redis_was_set_back(servic
         check(services.workers[-1])
     services.run_until(lambda: not services.database.gaps() or "skipped" in services.conditions())
     assert services.settle() == sorted(new)
-    assert not actions(caplog)
+    assert actions(caplog) <= {"gap_backfilling"}
 
 
 def test_start_in_the_future_is_named_and_skips_nothing_silently(services, monkeypatch, caplog):

@@ -155,6 +155,7 @@ def test_dismissed_backfill_does_not_return(scene, fault):
     worker = scene.worker()
     check(worker), check(worker)  # no relay replies
     worker.close()
+    withhold_request(scene, "ledger")  # a dismissal does not recall a page that was requested
     dismiss(scene, "pending")
     if fault == "restore":
         backup = scene.production.backup()
@@ -336,7 +337,7 @@ def test_consumer_that_starts_after_a_flush_does_not_bring_skipped_events_back(s
     flush_redis(scene)
     start_relay(scene)
     drain(scene.relay)
-    workers.append(scene.worker(scene.database(), handlers("third")))
+    workers.append(scene.worker(scene.database(), handlers("third", start="latest")))
     run_until(scene, workers, lambda: scene.outbox.one("SELECT count(*) FROM outbox_group") == 3)
     start_relay(scene)
     drain(scene.relay)
