@@ -166,8 +166,8 @@ def test_worker_that_dies_while_it_adds_an_outbox_skips_nothing(shards, monkeypa
     shards.publish(eu, 3)
     shards.settle(shards.worker())
 
-    def die(*arguments):
-        original(*arguments)
+    def die(*arguments, **options):
+        original(*arguments, **options)
         raise SystemExit
 
     with monkeypatch.context() as patch:

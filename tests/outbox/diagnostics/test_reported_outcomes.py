@@ -309,6 +309,7 @@ def test_trimmed_event_finishes_only_if_it_is_backfilled(scene, start):
     trim(scene)
     worker = scene.worker(consumer=store(start=start))
     settle(scene, worker)
+    scene.production.db.execute("UPDATE consumer_gaps SET cause = 'late' WHERE state = 'skipped'")  # as under 0.8.0
     [later] = publish(scene)
     settle(scene, worker)
     is_applied = trimmed in scene.production.effects()
