@@ -156,7 +156,7 @@ class MemoryTransport:
     lost_entries = SimpleNamespace(read=_empty, trim=_nothing)
     outboxes = SimpleNamespace(listings=_empty, recorded_topics=lambda topics: set())
     publication_times = None  # read only for start="latest"
-    streams = SimpleNamespace(scan_topics=_nothing)
+    streams = SimpleNamespace(scan_topics=_nothing, history=lambda stream: "complete")
     reports = SimpleNamespace(
         read=_empty, write=_nothing, write_pending_gaps=_nothing, write_refused_topics=_nothing, write_refusal=_nothing
     )
