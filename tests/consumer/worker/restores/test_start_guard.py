@@ -305,7 +305,11 @@ def test_complete_stream_is_read_without_a_reply_of_the_relay(services, is_worke
     assert not actions(caplog)
 
 
-def test_stream_that_was_republished_in_full_is_read(services):
+@pytest.mark.parametrize("earlier_batches", [0, 1])
+def test_stream_that_was_republished_in_full_is_read(services, earlier_batches):
+    for _ in range(earlier_batches):
+        services.outbox.write(topic="orders")
+        drain(services.relay)
     ids = services.outbox.write(3)
     drain(services.relay)
     services.flush()
