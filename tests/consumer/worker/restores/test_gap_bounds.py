@@ -96,7 +96,7 @@ def expire(scene, *, other_topic):
 
 
 def start_late(scene):
-    """Start a consumer that skips three events and applies one. Return the workers, and the skipped IDs."""
+    """Start a consumer that skips three events, as under 0.8.0, and applies one. Return the workers and those IDs."""
     first = Consumer("first", topics=[TOPIC])
     first.ignore("credited")
     workers = [scene.worker(scene.database(), first)]
@@ -105,6 +105,7 @@ def start_late(scene):
     trim(scene, *workers)
     workers.append(scene.worker())
     run_until(scene, workers, lambda: [gap.events for gap in gaps(scene)] == [3])
+    scene.production.db.execute("UPDATE consumer_gaps SET cause = 'late'")
     scene.publish(1)
     trim(scene, *workers)
     check(workers[1])
@@ -154,6 +155,7 @@ def test_dismissed_backfill_does_not_return(scene, fault):
     worker = scene.worker()
     check(worker), check(worker)  # no relay replies
     worker.close()
+    withhold_request(scene, "ledger")  # a dismissal does not recall a page that was requested
     dismiss(scene, "pending")
     if fault == "restore":
         backup = scene.production.backup()
@@ -335,7 +337,7 @@ def test_consumer_that_starts_after_a_flush_does_not_bring_skipped_events_back(s
     flush_redis(scene)
     start_relay(scene)
     drain(scene.relay)
-    workers.append(scene.worker(scene.database(), handlers("third")))
+    workers.append(scene.worker(scene.database(), handlers("third", start="latest")))
     run_until(scene, workers, lambda: scene.outbox.one("SELECT count(*) FROM outbox_group") == 3)
     start_relay(scene)
     drain(scene.relay)
