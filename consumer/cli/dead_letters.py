@@ -112,7 +112,7 @@ def requeue(
         bool, typer.Option("--past-gap", help="Apply each key's first event even if earlier versions are missing.")
     ] = False,
     restart_sequence: Annotated[
-        bool, typer.Option("--restart-sequence", help="Continue each key from its lowest reused version (Order.NEXT).")
+        bool, typer.Option("--restart-sequence", help="Apply events whose versions were reused; continue from those.")
     ] = False,
     dry_run: DryRun = False, yes: Yes = False, as_json: Json = False, schema: Schema = None, error: Error = None,
     context: Context = None,

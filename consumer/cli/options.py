@@ -41,6 +41,7 @@ REASONS = (
     "missing_version",
     "no_handler",
     "no_key",
+    "no_order",
     "no_version",
     "payload",
     "process_died",

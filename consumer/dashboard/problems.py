@@ -34,8 +34,8 @@ _REMEDIES: Final = {
     "consumer-retrying": "The retries continue automatically.",
     "dead-letters": "There is no automatic retry. Fix the cause, then requeue or discard.",
     "group-behind": "Check whether long or hanging calls occupy its workers. If not, add processes.",
-    "events-parked": "They wait for a handler, whose module may not be imported; for an earlier version; or for "
-    "earlier events of their key.",
+    "events-parked": "They wait for a handler, whose module may not be imported; for their handler to state an order; "
+    "for an earlier version; or for earlier events of their key.",
     "operator-pause": "It runs nothing until you resume it.",
     "events-lost": "If the events were applied, run `consumer reconcile --repair`, and undo their effects or repeat "
     "the changes in the producer. Otherwise repeat the changes if they are needed. Then discard the dead letters.",

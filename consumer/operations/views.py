@@ -17,7 +17,7 @@ from datetime import UTC, datetime
 from typing import Any
 
 from consumer.handlers.tags import untag
-from consumer.ledger import KEY_BLOCKED, FailedMessage
+from consumer.ledger import KEY_BLOCKED, NO_ORDER, FailedMessage
 from consumer.operations.dead_letters import SkipReason
 from consumer.operations.jobs import Cancelled, JobAdmin, JobDetails, status_of
 from consumer.operations.jobs.lookup import ListedJob
@@ -129,7 +129,7 @@ def failure_record(item: FailedMessage, *, traceback: bool = False) -> dict[str,
         else value
         for name, value in asdict(item).items()
     }
-    is_waiting = item.next_attempt_at or item.reason == KEY_BLOCKED
+    is_waiting = item.next_attempt_at or item.reason in (KEY_BLOCKED, NO_ORDER)
     for name in ("cut", "context") if is_waiting else ("next_attempt_at", "give_up_at"):
         del found[name]
     if not traceback:

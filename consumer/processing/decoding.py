@@ -50,7 +50,10 @@ def decode(delivery: Delivery, consumer: Consumer, limits: ProcessingLimits) -> 
     if order is Order.NEXT and item.version < 1:
         return _invalid(item, "no_version", f"a handler with {order} needs versions starting at 1")
 
-    if item.handler:
+    if event.version is not None and item.handler and item.handler.needs_order:
+        item.handler = None
+        item.needs_order = True
+    elif item.handler:
         try:
             item.event = item.handler.typed(event)
         except PayloadMismatch as error:

@@ -192,7 +192,7 @@ def first_statement(ledger: Ledger, unit: Unit, lock_seconds: float) -> Insert |
         return ledger.processed.insert_one(item.event.id, lock_seconds)
     if CATCH_ALL in item.sharing_types:  # only the stored versions show which types it covers
         return None
-    return ledger.processed.insert_versioned(item.event, item.entity, item.origin, item.sharing_types, lock_seconds)
+    return ledger.processed.insert_versioned(item.event, item.entity, item.offered, item.sharing_types, lock_seconds)
 
 
 def statement_limit(handler: Registered | None) -> list[str]:

@@ -17,6 +17,7 @@ from contextlib import suppress
 import sqlalchemy
 
 from consumer.handlers import Consumer
+from consumer.handlers.validation import check_version_scopes
 from consumer.ledger import Ledger
 from consumer.processing.aio.event_loop import HandlerLoop, selected_loop
 from consumer.processing.calls.lifespan import LifespanUser
@@ -62,7 +63,7 @@ class Worker:
         started: Set once the worker has validated its settings and tables, or found a server unavailable.
 
     Raises:
-        SettingsError: A connection URL is invalid.
+        SettingsError: A connection URL is invalid, or a handler must state ``across_types``.
     """
 
     def __init__(
@@ -79,6 +80,7 @@ class Worker:
         state: WorkerState | None = None,
         crash_records: Sequence[CrashRecord] = (),
     ) -> None:
+        check_version_scopes(consumer.name, consumer.handler_table)
         self._process_id = os.getpid()
         self._consumer = consumer
         self._settings = settings
@@ -127,7 +129,6 @@ class Worker:
         self._dispatcher = parts.dispatcher
         self._processor = parts.processor
         self._deliveries = parts.deliveries
-        self._processor.reporter.advise_on_versions()
         self._processor.reporter.advise_on_parameters()
         self._state.begin(self._name)
 

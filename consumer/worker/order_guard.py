@@ -1,8 +1,8 @@
-"""Warn of handlers that would leave a table wrong if a recorded table's events arrive out of order."""
+"""Warn of handlers that would wait for versions which a recorded table never produces."""
 
 from __future__ import annotations
 
-from consumer.handlers import Consumer
+from consumer.handlers import Consumer, Order
 from consumer.worker.outboxes import OutboxTracker
 from outbox.loggers import Logger
 
@@ -25,11 +25,11 @@ class OrderGuard:
                     self._warn(topic, recording.type)
 
     def _warn(self, topic: str, type: str) -> None:
-        if types := self._consumer.handler_table.unordered_types(topic, [f"{type}.saved", f"{type}.deleted"]):
+        order = self._consumer.handler_table.order
+        if types := [each for each in (f"{type}.saved", f"{type}.deleted") if order(topic, each) is Order.NEXT]:
             _log.warning(
-                "consumer %s has no suitable order for %s, which a recorded table publishes to topic %s. A retry can "
-                "bring an old state after a newer one, and the versions are not consecutive. Use keep_copy for a copy, "
-                "or set order=Order.LATEST and across_types=True. If the order does not matter, set order=Order.ANY",
+                "consumer %s has Order.NEXT for %s, which a recorded table publishes to topic %s with versions that "
+                "are not consecutive. Use keep_copy for a copy, or set order=Order.LATEST and across_types=True",
                 self._consumer.name,
                 " and ".join(map(repr, types)),
                 topic,

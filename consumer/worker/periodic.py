@@ -58,6 +58,7 @@ class PeriodicWork:
         # Due at every start, because it registers the topics.
         self._registration = every(INTERVAL_SECONDS, maintenance.apply_retention)
         every(INTERVAL_SECONDS, maintenance.release_unsequenced)  # before a new event can overtake the parked ones
+        every(INTERVAL_SECONDS, maintenance.release_ordered)  # likewise
         every(INTERVAL_SECONDS, maintenance.trim_replay_streams, Timer(inherited))
         every(10 * INTERVAL_SECONDS, parts.subscription.remove_workers, Timer(inherited))  # those idle for an hour
         every(INTERVAL_SECONDS, parts.lost_events.trim, Timer(inherited))

@@ -36,12 +36,17 @@ CURRENT_REPORT_SECONDS: Final = 60.0
 #: Dead-letter reasons of an event that the outbox's database lost after publishing it: before and after it was applied.
 LOST: Final = "lost"
 LOST_APPLIED: Final = "lost_applied"
-#: The dead-letter reason of an `Order.NEXT` event whose version another event has used.
+#: The dead-letter reason of an event whose version another event has used.
 VERSION_REUSED: Final = "version_reused"
 #: Explains the reason ``gap``.
 MISSING_VERSION_CAUSES: Final = (
     "Check that every versioned type is handled or ignored with Order.NEXT, and that the missing version is not a dead "
     "letter. A consumer that joined in the middle of a key's history needs Order.KEY"
+)
+#: Ends the wait of the events with the reason ``no_order``.
+NO_ORDER_REMEDY: Final = (
+    "Deploy the handler with order=Order.LATEST if an older version must not overwrite a newer one, or with "
+    "order=Order.ANY if the order does not matter"
 )
 #: Keys, and tasks, named in a `FailureSummary`.
 SUMMARY_KEYS: Final = 5
@@ -103,8 +108,8 @@ class ReuseSummary:
     Attributes:
         count: At most `SUMMARY_ROWS` per consumer.
         keys: The first `SUMMARY_KEYS` of them.
-        is_outdated: Each key's last recorded event has a lower version than the one that set its state. Otherwise the
-            producer may have sent the same state again. False for a reuse that a worker of 0.8.0 found.
+        is_outdated: Each key's last recorded event has a lower version than the one that set its state. False for a
+            reuse that a worker of 0.8.0 found, where the producer may have sent the same state again.
     """
 
     topic: str

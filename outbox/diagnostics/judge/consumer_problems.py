@@ -17,6 +17,7 @@ from outbox.transport.reports import (
     LOST,
     LOST_APPLIED,
     MISSING_VERSION_CAUSES,
+    NO_ORDER_REMEDY,
     SUMMARY_KEYS,
     SUMMARY_ROWS,
     VERSION_REUSED,
@@ -26,7 +27,7 @@ from outbox.transport.reports import (
 )
 
 #: Only a deployment ends these waits. The others end with an earlier event, whose own failure is reported.
-_AWAITS_DEPLOYMENT: Final = ("no_handler", "payload")
+_AWAITS_DEPLOYMENT: Final = ("no_handler", "no_order", "payload")
 #: The time allowed for deploying a consumer after its producer, in multiples of `Thresholds.max_age_seconds`.
 _DEPLOYMENT_AGES: Final = 10
 
@@ -122,8 +123,10 @@ def _reason_advice(summaries: Iterable[FailureSummary]) -> str:
     advice = ""
     if "gap" in reasons:
         advice += f"{MISSING_VERSION_CAUSES}. "
+    if "no_order" in reasons:
+        advice += f"Events with a version need a stated order. {NO_ORDER_REMEDY}. "
     if VERSION_REUSED in reasons:
-        advice += "If a key was deleted and created again, requeue its events with --restart-sequence. "
+        advice += "To apply events whose versions were reused, requeue them with --restart-sequence. "
     if "payload" in reasons:
         advice += "If a rejected payload is valid, it needs a worker whose handler accepts it. "
     return advice

@@ -23,6 +23,7 @@ _REASONS: Final = {
     "key_blocked": "behind an earlier event of its key",
     "no_handler": "no handler",
     "no_key": "no key",
+    "no_order": "the handler states no order",
     "no_version": "no version",
     "payload": "invalid payload",
     "process_died": "process died",

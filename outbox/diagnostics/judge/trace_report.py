@@ -399,6 +399,8 @@ def _waiting_step(found: Trace, failure: FailureRecord) -> TraceStep:
         text = f"parked by {name} for a worker that can read its payload"
     elif failure.reason == "no_handler":
         text = f"parked by {name} until it has a handler for the event's type"
+    elif failure.reason == "no_order":
+        text = f"parked by {name} until its handler states an order"
     elif failure.reason == "gap":
         missing = "earlier versions" if failure.awaited_version is None else f"version {failure.awaited_version}"
         text = f"parked by {name}, waiting for {missing}"
