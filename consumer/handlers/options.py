@@ -17,7 +17,7 @@ JITTER = 0.25
 
 
 class Order(enum.Enum):
-    """The order in which a handler receives the events of a key."""
+    """The order in which a handler receives the events of a key. Events with a version require a stated order."""
 
     #: Every event once, in any order: for deltas ("50.00 more").
     ANY = "any"
@@ -26,7 +26,8 @@ class Order(enum.Enum):
     #: retried or dead-lettered holds up the later events of its key.
     KEY = "key"
     #: Only versions newer than the last applied: for states ("lives in Riyadh"). Events need a key and a version.
-    #: Each type has its own version, unless its handler sets ``across_types``.
+    #: If several types have this order, each must state ``across_types``. A change whose version is already used is
+    #: dead-lettered.
     LATEST = "latest"
     #: Every version of a key consecutively, starting at 1: for transitions ("opened", then "closed"). Events need a key
     #: and a version. The sequence is per topic and key, across all types that the consumer handles with this order. An

@@ -43,7 +43,8 @@ def handler_decorator(
     check_called(consumer.name, method, type)
     check_handled(consumer.name, type, consumer.topics)
     check_method(consumer.name, method, has_queues=consumer.has_queues)
-    is_order_stated = order is not None
+    # Jobs have no order, and a catch-all handler cannot know which types it will receive.
+    needs_order = order is None and not consumer.has_queues and type != CATCH_ALL
     order = Order.ANY if order is None else order
     check_order(consumer.name, order, across_types)
     if timeout_seconds is not None:
@@ -56,7 +57,7 @@ def handler_decorator(
         handler = Registered(
             function,
             order=order,
-            is_order_stated=is_order_stated,
+            needs_order=needs_order,
             across_types=across_types,
             raw=raw,
             batch=method == "on_batch",

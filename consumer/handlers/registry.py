@@ -123,11 +123,11 @@ class Consumer(Definition):
         Args:
             type: An `outbox.EventType`, which matches its topic and type. A string matches exactly that type in any
                 topic, and ``"*"`` matches every type that has no handler of its own and is not ignored.
-            order: See `Order`. The default is `Order.ANY`, but a worker warns if a handler of a recorded table's events
-                leaves it out.
+            order: See `Order`. Without it, events arrive in any order, and those with a version are parked until the
+                handler states one. A catch-all handler need not state it.
             across_types: For `Order.LATEST`. The handlers that set it to True share one version per key, so that a late
-                update cannot undo a deletion. Otherwise each type has its own version, which suits independent fields.
-                A worker warns if several types have that order and one of them omits this option.
+                update cannot undo a deletion. With False, each type has its own version, which suits independent
+                fields. If several types have that order, a worker does not start unless each states this option.
             raw: Pass the psycopg connection, or the DB-API connection of ``database``, instead of a session.
             retry: Overrides the consumer's retry policy.
             timeout_seconds: Time limit per call. A handler that exceeds it is interrupted, and the failure is retried

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import AbstractContextManager
 from dataclasses import dataclass, field, replace
 from functools import lru_cache
@@ -48,7 +48,7 @@ class Registered:
         around: The consumer's wrapper.
         across_types: See `Consumer.on`. None if it was not stated.
         order_advice: A sentence, if the function's parameters seem to be in the wrong order.
-        is_order_stated: False if `order` is only the default.
+        needs_order: `order` is only the default, so events with a version are parked.
         copy: The kept copy whose changes it applies. The worker then calls no code of the application.
     """
 
@@ -66,7 +66,7 @@ class Registered:
     takes_session: bool = True
     across_types: bool | None = None
     order_advice: str | None = None
-    is_order_stated: bool = True
+    needs_order: bool = False
     copy: KeptCopy | None = None
 
     def call(self, argument: object, session: object) -> object:
@@ -314,12 +314,10 @@ class HandlerTable:
         orders = {handler.order for handler in self.entries.values()} | set(self.ignored.values())
         return Order.LATEST in orders or Order.NEXT in orders
 
-    def unordered_types(self, topic: str, types: Iterable[str]) -> list[str]:
-        """Return those of a recorded table's types whose handlers state no order, or one that its versions lack."""
-        handlers = {type: handler for type in types if (handler := self.find(topic, type))}
-        return [
-            type for type, handler in handlers.items() if handler.order is Order.NEXT or not handler.is_order_stated
-        ]
+    def needs_order(self, topic: str, type: str) -> bool:
+        """Return whether the events of a type are parked if they have a version."""
+        handler = self.find(topic, type)
+        return handler is not None and handler.needs_order
 
     def types_with_unstated_scope(self) -> list[str]:
         """Return the `Order.LATEST` types that omit ``across_types``, if a topic has several types that could share."""

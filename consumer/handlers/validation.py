@@ -8,7 +8,7 @@ from typing import Any
 
 from consumer.handlers.options import DAY_SECONDS, Order, Retry
 from consumer.handlers.signatures import check_context_function
-from consumer.handlers.table import CATCH_ALL
+from consumer.handlers.table import CATCH_ALL, HandlerTable
 from outbox.envelope import MAX_NAME, QUEUE_PREFIX, check_topic, is_queue
 from outbox.envelope.event_type import EventType
 from outbox.errors import InvalidEvent, SettingsError
@@ -103,6 +103,16 @@ def check_order(consumer: str, order: Order, across_types: object) -> None:
         raise SettingsError(f"consumer {consumer}: across_types must be True or False, got {across_types!r}")
     if across_types is not None and order is not Order.LATEST:
         raise SettingsError(f"consumer {consumer}: across_types needs order=Order.LATEST, got {order}")
+
+
+def check_version_scopes(consumer: str, table: HandlerTable) -> None:
+    """Require ``across_types`` where it makes a difference. Call it once all handlers are registered."""
+    if types := table.types_with_unstated_scope():
+        raise SettingsError(
+            f"consumer {consumer}: the Order.LATEST handlers of {', '.join(map(repr, types))} must state across_types, "
+            "because a late update could undo a newer event of another type, such as a deletion. Pass "
+            "across_types=True to share one version per key, or across_types=False if the types are independent"
+        )
 
 
 def check_ignored_order(consumer: str, order: Order, *, has_queues: bool) -> None:

@@ -3,7 +3,9 @@
 * `processed`: deduplication (``processed_messages``).
 * `insert_settings`, `scripts`: the session settings around its insert, and how any driver sends it.
 * `sqlite_keys`: the keys of `first_time` in tests on SQLite.
-* `versions`, `origins`: order by version (``entity_versions``). `missing_versions`: the events that wait for one.
+* `versions`, `origins`, `states`: order by version (``entity_versions``).
+* `missing_versions`: the events that wait for an earlier version.
+* `unstated_order`: the events with a version whose handlers state no order.
 * `key_backlog`, `lanes`: `Order.KEY` (``consumer_key_backlog``; ``consumer_workers``, ``consumer_lanes``).
 * `retries`: scheduled retries and parked events (``message_failures``).
 * `dead_letters`: permanent failures (``dead_letters``).
@@ -42,12 +44,14 @@ from consumer.ledger.processed import ProcessedMessages, insert_key
 from consumer.ledger.retention import LedgerPartitions, Retention, RetentionHolder, RowCleanup
 from consumer.ledger.retries import LeasedRetry, Retries, ScheduledRetry
 from consumer.ledger.statements import TABLES, Connection
+from consumer.ledger.unstated_order import NO_ORDER, UnstatedOrder
 from consumer.ledger.versions import Entity, Versions
 from outbox.postgres.restores import RestoreGuard
 
 __all__ = [
     "KEY_BLOCKED",
     "MAX_EVENT_BYTES",
+    "NO_ORDER",
     "Connection",
     "DeadLetter",
     "Entity",
@@ -75,6 +79,7 @@ class Ledger:
         self.processed = ProcessedMessages(consumer, schema)
         self.versions = Versions(consumer, schema)
         self.missing_versions = MissingVersions(consumer, schema)
+        self.unstated_order = UnstatedOrder(consumer, schema)
         self.key_backlog = KeyBacklog(consumer, schema)
         self.retries = Retries(consumer, schema)
         self.dead_letters = DeadLetters(consumer, schema)

@@ -168,7 +168,7 @@ class KeyBacklog(ConsumerQueries):
             ), states AS MATERIALIZED (
                 SELECT topic, key, f.id, f.is_parked, f.id IS NULL AND d.id IS NULL AS is_gone FROM heads
                 LEFT JOIN LATERAL (
-                    SELECT id, next_attempt_at IS NULL AS is_parked FROM {message_failures}
+                    SELECT id, next_attempt_at IS NULL AND reason <> 'no_order' AS is_parked FROM {message_failures}
                     WHERE consumer = %(consumer)s AND event_id = heads.event_id LIMIT 1) AS f ON true
                 LEFT JOIN LATERAL (
                     SELECT id FROM {dead_letters}

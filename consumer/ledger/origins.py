@@ -47,12 +47,20 @@ class Origin(NamedTuple):
         """Return the latest possible origin of an event, given only when it was applied."""
         return cls(applied_microseconds, "", f"{applied_microseconds // 1000}-0")
 
+    def moved_to(self, later: Origin) -> Origin:
+        """Return this event's origin, as if it had been recorded and published together with a `later` one.
+
+        Its ID then cannot break a tie in time. The extra microsecond makes `is_after` leave that to the stream.
+        """
+        return Origin(later.microseconds + 1, self.event_id, later.stream_id)
+
     def is_after(self, other: Origin) -> bool:
         """Whether this event was recorded later. If clock skew could explain that, the stream must confirm it."""
         if self.event_id == other.event_id:
             return False
         lead = self.microseconds - other.microseconds
-        is_tie = lead == 0 and not (_is_uuid7(self.event_id) and _is_uuid7(other.event_id))  # other IDs have no order
+        is_ordered_by_id = lead == 0 and _is_uuid7(self.event_id) and _is_uuid7(other.event_id)
+        is_tie = abs(lead) <= 1 and not is_ordered_by_id
         if self < other and not is_tie:
             return False
         if lead > _MAX_SKEW_MICROSECONDS:

@@ -39,7 +39,7 @@ from consumer.ledger.statements import (
     uuid_array,
     with_lock_timeout,
 )
-from consumer.ledger.versions import EVENT_COLUMNS, EVENT_VALUES, SEQUENCE, SHARED, STORE_EVENT, Entity
+from consumer.ledger.versions import EVENT_COLUMNS, EVENT_VALUES, SEQUENCE, SHARED, STORE_EVENT, Entity, StoredVersion
 from outbox.envelope import Envelope
 
 #: A statement with ``%(name)s`` placeholders, and its values.
@@ -259,7 +259,12 @@ class ProcessedMessages(ConsumerQueries):
         return qualify(self.schema, _INSERT_UNORDERED), self._values(event_id, lock_timeout_seconds)
 
     def insert_versioned(
-        self, event: Envelope, entity: Entity, origin: Origin, sharing_types: Sequence[str], lock_timeout_seconds: float
+        self,
+        event: Envelope,
+        entity: Entity,
+        offered: StoredVersion,
+        sharing_types: Sequence[str],
+        lock_timeout_seconds: float,
     ) -> Insert:
         """Like `insert_one`. It is ready if the event's version is in order, and then locks and advances the entity."""
         values = self._values(event.id, lock_timeout_seconds)
@@ -267,8 +272,9 @@ class ProcessedMessages(ConsumerQueries):
         values["type"] = event.type
         values["key"] = entity.key
         values["version"] = str(event.version)
-        values["recorded_seconds"] = f"{origin.microseconds}e-6"
-        values["stream_id"] = origin.stream_id
+        values["recorded_seconds"] = f"{offered.origin.microseconds}e-6"
+        values["stream_id"] = offered.origin.stream_id
+        values["state_digest"] = "" if offered.state_digest is None else str(offered.state_digest)
         if entity.is_sequence:
             return qualify(self.schema, _INSERT_NEXT), values
         if entity.is_shared:

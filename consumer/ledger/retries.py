@@ -62,13 +62,14 @@ class LeasedRetry(Delivery):
     Attributes:
         id: The row ID.
         lease: The token that distinguishes this lease from other workers' leases.
-        reason: ``failed`` (a retry), ``no_handler``, ``gap`` (earlier versions are missing), ``key_blocked`` or
-            ``scheduled`` (a periodic job's first attempt).
+        reason: ``failed`` (a retry), ``no_handler``, ``no_order``, ``gap`` (earlier versions are missing),
+            ``key_blocked`` or ``scheduled`` (a periodic job's first attempt).
         attempts: Failures that count towards the retry limit.
         tries: All failures.
         starts: Starts since the last recorded outcome, including this one.
         expired: Its parking deadline has passed.
-        past_gap: It may be applied even if earlier versions are missing.
+        past_gap: An operator lets it be applied although earlier versions are missing or, under `Order.LATEST`,
+            although its version was reused.
         first_failed_at: When it first failed or was parked.
         dead_letter: Set if the event is dead and only awaits the `on_dead` callback.
         lease_seconds: The duration for which it was leased.

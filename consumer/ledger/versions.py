@@ -43,18 +43,18 @@ SHARED: Final = "*"
 _FEW_LOOKUPS: Final = 2
 
 #: The columns that every insert fills in the same way, and their values for a single event.
-EVENT_COLUMNS: Final = "consumer, topic, key, event_id, event_version, recorded_at, stream_id"
+EVENT_COLUMNS: Final = "consumer, topic, key, event_id, event_version, recorded_at, stream_id, state_digest"
 EVENT_VALUES: Final = """%(consumer)s, %(topic)s, %(key)s, %(event_id)s::uuid, %(version)s::bigint,
-    to_timestamp(%(recorded_seconds)s), %(stream_id)s"""
+    to_timestamp(%(recorded_seconds)s), %(stream_id)s, nullif(%(state_digest)s, '')::bigint"""
 #: The assignments that store them in an existing row ``v``. An event that was recorded after a reuse brings the key up
 #: to date, and so ends the report.
 STORE_EVENT: Final = """
     event_id = excluded.event_id, event_version = excluded.event_version, recorded_at = excluded.recorded_at,
-    stream_id = excluded.stream_id, updated_at = now(),
+    stream_id = excluded.stream_id, state_digest = excluded.state_digest, updated_at = now(),
     reused_at = CASE WHEN v.reused_at >= excluded.recorded_at THEN v.reused_at END"""
 #: The columns that `stored_versions` reads. They are text and integers, on which all drivers agree.
 STORED_COLUMNS: Final = """
-    topic, type, key, version, first_version, stream_id,
+    topic, type, key, version, first_version, stream_id, state_digest,
     CASE WHEN event_version = version THEN event_id::text END,
     (date_part('epoch', CASE WHEN event_version = version THEN recorded_at ELSE updated_at END) * 1e6)::bigint"""
 
@@ -73,16 +73,30 @@ _LOOKUP = f"""
     SELECT {STORED_COLUMNS} FROM {{entity_versions}}
     WHERE consumer = %(consumer)s AND topic = batch.topic AND type = batch.type AND key = batch.key LIMIT 1"""
 
+#: Expands the result of `_json_rows`.
+_ROWS = """json_to_recordset(%(rows)s::json) AS batch (
+    topic text, type text, key text, version bigint, first_version bigint,
+    event_id uuid, microseconds bigint, stream_id text, state_digest bigint)"""
+
 #: The update is unconditional, because `VersionRules` has compared the versions while holding the lock.
 _ADVANCE = f"""
     INSERT INTO {{entity_versions}} AS v ({EVENT_COLUMNS}, type, version, first_version)
     SELECT %(consumer)s, topic, key, event_id, version, to_timestamp(microseconds / 1e6::float8), stream_id,
-           type, version, first_version
-    FROM json_to_recordset(%(rows)s::json) AS batch (
-        topic text, type text, key text, version bigint, first_version bigint,
-        event_id uuid, microseconds bigint, stream_id text)
+           state_digest, type, version, first_version
+    FROM {_ROWS}
     ON CONFLICT (consumer, topic, type, key) DO UPDATE
     SET version = excluded.version, first_version = excluded.first_version, {STORE_EVENT}
+"""
+
+#: It keeps ``updated_at``, by which `LostEvents.versions_set_by` finds the transaction that applied the version.
+_REPEAT = f"""
+    INSERT INTO {{entity_versions}} AS v ({EVENT_COLUMNS}, type)
+    SELECT %(consumer)s, topic, key, event_id, version, to_timestamp(microseconds / 1e6::float8), stream_id,
+           state_digest, type
+    FROM {_ROWS}
+    ON CONFLICT (consumer, topic, type, key) DO UPDATE
+    SET recorded_at = excluded.recorded_at, stream_id = excluded.stream_id
+    WHERE v.event_id = excluded.event_id
 """
 
 #: A higher version that was not also recorded later may be a reuse, which `VersionRules` must examine. That includes a
@@ -92,7 +106,7 @@ _IS_PLAINLY_NEWER = "v.version < excluded.version AND (excluded.recorded_at <= v
 #: newer than the row of each sharing type offers no version, so it only takes the lock.
 _ADVANCE_ENTITIES = f"""
     INSERT INTO {{entity_versions}} AS v ({EVENT_COLUMNS}, type, version)
-    SELECT %(consumer)s, topic, key, event_id, version, recorded_at, stream_id, %(entity_type)s,
+    SELECT %(consumer)s, topic, key, event_id, version, recorded_at, stream_id, state_digest, %(entity_type)s,
         CASE WHEN NOT EXISTS (
             SELECT FROM unnest(%(sharing_types)s::text[]) AS sharing (type) WHERE (
                 SELECT version >= batch.version OR recorded_at >= batch.recorded_at
@@ -103,8 +117,9 @@ _ADVANCE_ENTITIES = f"""
         -- Hiding the number of keys keeps the estimated cost too low for JIT compilation.
         SELECT *, to_timestamp(microseconds / 1e6::float8) AS recorded_at FROM unnest(
             (SELECT %(topics)s::text[]), (SELECT %(keys)s::text[]), (SELECT %(versions)s::bigint[]),
-            (SELECT %(ids)s::uuid[]), (SELECT %(microseconds)s::bigint[]), (SELECT %(stream_ids)s::text[])
-        ) WITH ORDINALITY AS events (topic, key, version, event_id, microseconds, stream_id, n)
+            (SELECT %(ids)s::uuid[]), (SELECT %(microseconds)s::bigint[]), (SELECT %(stream_ids)s::text[]),
+            (SELECT %(state_digests)s::bigint[])
+        ) WITH ORDINALITY AS events (topic, key, version, event_id, microseconds, stream_id, state_digest, n)
     ) AS batch
     ORDER BY n
     ON CONFLICT (consumer, topic, type, key) DO UPDATE SET version = excluded.version, {STORE_EVENT}
@@ -144,11 +159,13 @@ class StoredVersion(NamedTuple):
 
     Attributes:
         first_version: In a sequence, the version since which each is known to be applied or marked as skipped.
+        state_digest: For `Order.LATEST`, see `consumer.ledger.states`.
     """
 
     version: int
     origin: Origin
     first_version: int | None = None
+    state_digest: int | None = None
 
     def describe(self) -> str:
         if not self.origin.event_id:
@@ -211,20 +228,19 @@ class Versions(ConsumerQueries):
 
     def advance(self, connection: Connection, versions: Mapping[Entity, StoredVersion]) -> None:
         """Store the versions of entities that this transaction has locked. Uses the primary key."""
-        rows = [
-            {
-                "topic": entity.topic,
-                "type": entity.type,
-                "key": entity.key,
-                "version": stored.version,
-                "first_version": stored.first_version,
-                "event_id": stored.origin.event_id,
-                "microseconds": stored.origin.microseconds,
-                "stream_id": stored.origin.stream_id,
-            }
-            for entity, stored in versions.items()
-        ]
-        self._run(connection, _ADVANCE, {"consumer": self.consumer, "rows": msgspec.json.encode(rows).decode()})
+        self._run(connection, _ADVANCE, {"consumer": self.consumer, "rows": _json_rows(versions)})
+
+    def repeat(self, connection: Connection, versions: Mapping[Entity, StoredVersion]) -> None:
+        """Store when the states of locked entities were last sent again. Uses the primary key."""
+        self._run(connection, _REPEAT, {"consumer": self.consumer, "rows": _json_rows(versions)})
+
+    def revoke(self, connection: Connection, entity: Entity) -> None:
+        """Forget the version of a type whose `SHARED` row this transaction has locked. Uses the primary key."""
+        statement = """
+            UPDATE {entity_versions} SET version = NULL
+            WHERE consumer = %(consumer)s AND topic = %(topic)s AND type = %(type)s AND key = %(key)s
+        """
+        self._run(connection, statement, {"consumer": self.consumer, **entity._asdict()})
 
     def advance_in_order(
         self,
@@ -241,7 +257,7 @@ class Versions(ConsumerQueries):
         """
         entities = sorted(newest)
         topics, types, keys = zip(*entities, strict=True)
-        versions, origins, _ = zip(*[newest[entity] for entity in entities], strict=True)
+        versions, origins, _, state_digests = zip(*[newest[entity] for entity in entities], strict=True)
         microseconds, ids, stream_ids = zip(*origins, strict=True)
         parameters = {
             "consumer": self.consumer,
@@ -254,6 +270,7 @@ class Versions(ConsumerQueries):
             "ids": text_array(ids),
             "microseconds": number_array(microseconds),
             "stream_ids": text_array(stream_ids),
+            "state_digests": number_array(state_digests),
             "batch_size": len(entities),
             "lock_timeout": milliseconds(lock_timeout_seconds),
         }
@@ -323,16 +340,30 @@ class Versions(ConsumerQueries):
         }
 
 
+def _json_rows(versions: Mapping[Entity, StoredVersion]) -> str:
+    rows = [
+        {
+            **entity._asdict(),
+            **stored.origin._asdict(),
+            "version": stored.version,
+            "first_version": stored.first_version,
+            "state_digest": stored.state_digest,
+        }
+        for entity, stored in versions.items()
+    ]
+    return msgspec.json.encode(rows).decode()
+
+
 def stored_versions(rows: Iterable[tuple[Any, ...]]) -> dict[Entity, StoredVersion | None]:
     """Convert rows of `STORED_COLUMNS`. An entity without an applied version maps to None."""
     versions: dict[Entity, StoredVersion | None] = {}
-    for topic, type, key, version, first_version, stream_id, event_id, microseconds in rows:
+    for topic, type, key, version, first_version, stream_id, state_digest, event_id, microseconds in rows:
         if version is None:
             stored = None
         elif event_id is None:
             stored = StoredVersion(version, Origin.unknown(microseconds))
         else:
             origin = Origin(microseconds, event_id.replace("-", ""), stream_id)
-            stored = StoredVersion(version, origin, first_version)
+            stored = StoredVersion(version, origin, first_version, state_digest)
         versions[Entity(topic, type, key)] = stored
     return versions

@@ -157,7 +157,8 @@ def requeue(
     Args:
         connection: In autocommit mode.
         past_gap: Each key's first event (see `choose`) does not wait for missing versions.
-        restart_sequence: Each key continues from its lowest reused version. Requires `choose` by version.
+        restart_sequence: Apply the events whose versions were reused, and continue each key from them. Requires
+            `choose` by version.
         dry_run: Count without changing anything.
         stopping: Checked between pages.
 
@@ -185,14 +186,16 @@ def requeue(
             outcome = outcomes.get(event_id, "dead" if dry_run else None)
             if outcome != "dead":
                 results[wanted[event_id]] = _REASONS.get(outcome, SkipReason.DONE)
+        restarts: Results = {}
         if restart_sequence:
-            results |= _restart_sequences(connection, operations, not_skipped(results), dry_run=dry_run)
+            restarts = _restart_sequences(connection, operations, not_skipped(results), dry_run=dry_run)
+            results |= restarts
             refused = [event_id for event_id in restored if results[wanted[event_id]]]
             if refused:
                 operations.actions.delete_ledger_rows(connection, refused, "waiting")
         ready = not_skipped(results)
         if not dry_run:
-            moved = operations.actions.requeue(connection, ready, first if past_gap else ())
+            moved = operations.actions.requeue(connection, ready, first if past_gap else (), not_skipped(restarts))
             results |= dict.fromkeys(set(ready) - moved, SkipReason.WAITING)
         return results
 
@@ -206,27 +209,36 @@ def not_skipped(results: Results) -> list[int]:
 def _restart_sequences(
     connection: Connection, operations: Operations, numbers: Sequence[int], *, dry_run: bool
 ) -> Results:
-    """Set each key back to its first reused version. Return the dead letters that cannot safely be requeued."""
+    """Set each sequence back to its first reused version.
+
+    Returns the dead letters that cannot safely be requeued, and with None those that `Order.LATEST` is to force.
+    """
     sequences = SequenceActions(operations.consumer, operations.schema)
-    skipped: Results = {}
+    results: Results = {}
     for entity, letters in sequences.reused_letters(connection, numbers).items():
+        if not entity.is_sequence:
+            unfinished = sequences.unfinished(connection, entity)
+            for letter in letters:  # an earlier event with a higher version would overwrite it
+                is_blocked = any(map(letter.origin.is_after, unfinished))
+                results[letter.number] = SkipReason.BLOCKED if is_blocked else None
+            continue
         first, *others = sorted(letters, key=lambda letter: (letter.version, letter.origin))
         current = sequences.current(connection, entity, lock=not dry_run)
         if current is None or current.version < first.version:  # an earlier page has restarted it
             continue
         all_numbers = [letter.number for letter in letters]
         if current.origin.is_after(first.origin):  # they would overwrite the effect of that later event
-            skipped |= dict.fromkeys(all_numbers, SkipReason.DONE)
+            results |= dict.fromkeys(all_numbers, SkipReason.DONE)
             continue
         if any(map(first.origin.is_after, sequences.unfinished(connection, entity))):  # it could join the new sequence
-            skipped |= dict.fromkeys(all_numbers, SkipReason.BLOCKED)
+            results |= dict.fromkeys(all_numbers, SkipReason.BLOCKED)
             continue
         if others and others[0].version == first.version:  # the key was created once more, which needs its own restart
             later = [letter.number for letter in others if letter.origin >= others[0].origin]
-            skipped |= dict.fromkeys(later, SkipReason.BLOCKED)
+            results |= dict.fromkeys(later, SkipReason.BLOCKED)
         if not dry_run:
             sequences.restart(connection, entity, first.version)
-    return skipped
+    return results
 
 
 def discard(

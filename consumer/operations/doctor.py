@@ -16,6 +16,7 @@ from consumer.ledger.session import current_schema
 from consumer.operations.checkpoint_checks import check_checkpoints
 from consumer.operations.connection_checks import check_connections
 from consumer.operations.feeds import check_feeds
+from consumer.operations.order_checks import check_across_types, check_stated_orders
 from consumer.operations.publishers import published_outboxes
 from consumer.operations.views import printed_reason
 from consumer.processing.lending.startup import check_django, open_database
@@ -75,6 +76,8 @@ def examine(
     """
     examination, limits, facts = Examination(), limits or Limits(), None
     has_tables = False
+    parked = None
+    examination.add(check_across_types(consumer))
     connection = examination.attempt(lambda: connect(settings, "consumer doctor"))
     if connection is not None:
         with closing(connection):
@@ -97,6 +100,8 @@ def examine(
                 findings = tables(connection, "consumer", settings.schema_name, CONSUMING, MAINTENANCE)
                 if has_tables := examination.add(findings):
                     examination.add(_ledger(connection, consumer, settings))
+                    unstated_order = Ledger(consumer.name, settings.schema_name).unstated_order
+                    parked = examination.attempt(lambda: unstated_order.types(connection))
     # The check of copies would run a lifespan, and a starting worker does it anyway.
     if has_tables and consumer.copies and not (hosted or consumer.lifespan_function):
         examination.add(_copies(consumer, settings))
@@ -114,6 +119,8 @@ def examine(
             examination.add(check_presence(router, consumer.name))
             examination.add(_streams(router, consumer, streams))
             examination.add(_relay(router, consumer, settings, named))
+            if not hosted:  # an error would keep a strict worker from running its other handlers
+                examination.add(check_stated_orders(router, consumer, streams, parked or ()))
             if has_tables:
                 examination.add(check_checkpoints(router, consumer.name, [*streams, *side_streams], settings))
                 examination.add(check_feeds(router, consumer, settings))

@@ -10,7 +10,7 @@ import uuid
 from collections.abc import Mapping, Sequence
 
 from consumer.handlers import Consumer, Registered
-from consumer.ledger import KEY_BLOCKED, Connection, InsertResult, Ledger
+from consumer.ledger import KEY_BLOCKED, NO_ORDER, Connection, InsertResult, Ledger
 from consumer.processing.failures.on_dead import bound_callback, resolve_dead_letters
 from consumer.processing.failures.policy import ProcessingLimits, park, park_or_dead_letter, retry_or_dead_letter
 from consumer.processing.failures.unreadable import park_for_other_readers
@@ -31,6 +31,7 @@ from consumer.processing.outcomes import (
     Outcome,
 )
 from consumer.processing.planning import Unit
+from outbox.transport.reports import NO_ORDER_REMEDY
 
 _MIN_LOCK_WAIT_SECONDS = 0.01
 
@@ -162,6 +163,9 @@ class Bookkeeper:
             return retry_or_dead_letter(item, item.failure, (item.handler or self._consumer).retry, self._limits)
         if item.handler:
             return APPLIED
+        if item.needs_order:
+            advice = f"a version needs a stated order. {NO_ORDER_REMEDY}"
+            return park(item, NO_ORDER, seconds=None, advice=advice)
         if self._consumer.handler_table.ignores(item.event.topic, item.event.type):
             return IGNORED
         error = "timed out waiting for a handler for this type (CONSUMER_NO_HANDLER_SECONDS)"

@@ -15,6 +15,7 @@ from consumer.ledger.admission import needs_admission
 from consumer.ledger.dead_letters import stored_dead_letter
 from consumer.ledger.origins import Origin
 from consumer.ledger.processed import Insert
+from consumer.ledger.states import state_digest
 from consumer.ledger.versions import StoredVersion
 from outbox.envelope import Envelope
 from outbox.transport import Delivery, Settled
@@ -147,6 +148,7 @@ class Item:
     ordering_key: OrderingKey | None = None  # with `Order.KEY`, its topic and key; items that share them run in order
     entity: Entity | None = None  # the scope of its version, if it is ordered by version
     sharing_types: Sequence[str] = ()  # with ``across_types``, the registered types that share its version
+    needs_order: bool = False  # it has a version but its handler states no order, so `handler` is None
     on_dead: DeadCallback | None = None  # the callback to run with its dead letter
     entry: Entry | None = None  # the consumer's own record of the job, if it keeps one
     readers: Readers | None = None  # if its payload does not match, and another worker may be able to read it
@@ -271,6 +273,14 @@ class Item:
     def origin(self) -> Origin:
         assert self.event is not None
         return Origin.of(self.event, self.delivery.receipt)
+
+    @property
+    def offered(self) -> StoredVersion:
+        """What its `entity` stores if it is applied."""
+        origin = self.origin
+        if self.entity and self.entity.is_sequence:
+            return StoredVersion(self.version, origin)
+        return StoredVersion(self.version, origin, state_digest=state_digest(self.delivery, origin.event_id))
 
     @property
     def version(self) -> int:

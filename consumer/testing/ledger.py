@@ -59,6 +59,9 @@ class MemoryVersions:
     def advance(self, _: object, reached: Mapping[Entity, StoredVersion]) -> None:
         self.applied |= reached
 
+    def repeat(self, _: object, repeated: Mapping[Entity, StoredVersion]) -> None:
+        self.applied |= repeated
+
     def advance_in_order(self, _: object, newest: Mapping[Entity, StoredVersion], *_rest: object) -> set[Entity]:
         """Leave every entity to `VersionRules`."""
         return set(newest)

@@ -10,6 +10,7 @@ from dataclasses import replace
 from typing import Any, Self, cast
 
 from consumer.handlers import Consumer
+from consumer.handlers.validation import check_version_scopes
 from consumer.ledger import Ledger, OrderingKey
 from consumer.ledger.retries import POSTPONED
 from consumer.processing.barrier import Barrier
@@ -47,9 +48,13 @@ class Rehearsal:
             it returns a SQLAlchemy Session, on either database, the handler runs on that Session's connection and is
             committed or rolled back as in production. Any other object is passed as the handler's second argument. By
             default, handlers receive None.
+
+    Raises:
+        SettingsError: Several types have `Order.LATEST`, and a handler does not state ``across_types``.
     """
 
     def __init__(self, consumer: Consumer, session: Callable[[], Any] | None = None) -> None:
+        check_version_scopes(consumer.name, consumer.handler_table)
         install_listeners(consumer)
         self._consumer = consumer
         self._ledger = MemoryLedger()
@@ -96,7 +101,8 @@ class Rehearsal:
 
         Raises:
             Exception: The first handler error, after all events have been delivered.
-            AssertionError: An event was dead-lettered or has no handler, or its topic or queue seems to be a mistake.
+            AssertionError: An event was dead-lettered, has no handler, or has a version but no stated order; or its
+                topic or queue seems to be a mistake.
         """
         events = self._own(events, strict)
         result = Result(random.SystemRandom().randrange(_SEEDS) if seed is None else seed)
@@ -147,8 +153,10 @@ class Rehearsal:
         return own
 
     def _delivery(self, topic: str, fields: dict[bytes, bytes], outbox: str | None) -> Delivery:
+        """Publish in the order of the versions, because a test may create an older event after a newer one."""
         self._receipts += 1
-        return Delivery(qualified(topic, outbox), str(self._receipts), fields)
+        version = int(fields.get(b"version", 0))
+        return Delivery(qualified(topic, outbox), f"{version}-{self._receipts}", fields)
 
     def _shuffled(self, deliveries: Sequence[Delivery], rng: random.Random) -> list[Delivery]:
         """Shuffle, then fill the places of each key in reverse order, but keep the order of `Order.KEY` deliveries.

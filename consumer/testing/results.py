@@ -30,7 +30,7 @@ class Unfinished:
 
     Attributes:
         reason: As in ``dead_letters`` (``rejected``, ``attempts``, ``no_key``, …) or ``message_failures`` (``failed``,
-            ``no_handler``, ``gap``, ``key_blocked``), or ``postponed`` after `RetryLater`.
+            ``no_handler``, ``no_order``, ``gap``, ``key_blocked``), or ``postponed`` after `RetryLater`.
         error: The error message.
     """
 
@@ -48,7 +48,7 @@ class Result:
         deliveries: Deliveries and retries, counted by outcome.
         failures: Every failure of a handler or the `on_dead` callback.
         dead: Dead-lettered events.
-        waiting: Events still waiting for a handler, an earlier version or a retry.
+        waiting: Events still waiting for a handler or its order, an earlier version or a retry.
         recorded: Events that handlers recorded with `outbox.record` through SQLAlchemy, in committed transactions. Jobs
             appear as `outbox.Job`.
         returned: Job results by job ID.

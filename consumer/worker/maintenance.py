@@ -88,6 +88,17 @@ class Maintenance:
                 keyed_types = [type for type in types if order(topic, type) is Order.KEY]
                 query(missing_versions.release, topic, types, keyed_types)
 
+    def release_ordered(self) -> None:
+        """Release the events that wait for their handler to state an order, if it now does or no longer exists."""
+        if self._consumer.has_queues:
+            return
+        query = self._context.gateway.query
+        parked = self._ledger.unstated_order
+        table = self._consumer.handler_table
+        if types := [each for each in query(parked.types) if not table.needs_order(*each)]:
+            keyed_types = [each for each in types if table.order(*each) is Order.KEY]
+            query(parked.release, types, keyed_types)
+
     @contextlib.contextmanager
     def _new_connection(self) -> Iterator[Connection]:
         """Yield a connection, after checking the pooler and the tables."""

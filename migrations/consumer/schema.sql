@@ -82,6 +82,7 @@ CREATE TABLE consumer_outboxes (
 --
 --     failed       It waits for a retry.
 --     no_handler   No handler accepts its type or payload.
+--     no_order     It has a version, and its handler states no order.
 --     gap          An earlier version of its key is missing.
 --     key_blocked  An earlier event of its key is unfinished.
 --     scheduled    It is a periodic job that has not failed.
@@ -106,7 +107,8 @@ CREATE TABLE message_failures (
     tries           integer     NOT NULL DEFAULT 0,
     starts          integer     NOT NULL DEFAULT 0,
     lease           uuid,
-    next_attempt_at timestamptz DEFAULT clock_timestamp(),  -- when it is due; NULL while its key is blocked
+    next_attempt_at timestamptz DEFAULT clock_timestamp(),  -- when it is due; NULL while its key is blocked or its
+                                                            -- handler states no order
     give_up_at      timestamptz,           -- when a parked event is dead-lettered
     past_gap        boolean     NOT NULL DEFAULT false,
     error_class     text,                  -- the last exception's class
@@ -126,11 +128,11 @@ CREATE TABLE message_failures (
 -- NOT VALID spared the migrations a scan under lock. All rows satisfy these constraints.
 ALTER TABLE message_failures
     ADD CONSTRAINT message_failures_reason
-        CHECK (reason IN ('no_handler', 'gap', 'failed', 'key_blocked', 'scheduled')) NOT VALID,
+        CHECK (reason IN ('no_handler', 'gap', 'failed', 'key_blocked', 'no_order', 'scheduled')) NOT VALID,
     ADD CONSTRAINT message_failures_wait
-        CHECK ((reason IN ('failed', 'key_blocked', 'scheduled')) = (give_up_at IS NULL)) NOT VALID,
+        CHECK ((reason IN ('failed', 'key_blocked', 'no_order', 'scheduled')) = (give_up_at IS NULL)) NOT VALID,
     ADD CONSTRAINT message_failures_scheduled
-        CHECK (next_attempt_at IS NOT NULL OR reason = 'key_blocked') NOT VALID,
+        CHECK (next_attempt_at IS NOT NULL OR reason IN ('key_blocked', 'no_order')) NOT VALID,
     ADD CONSTRAINT message_failures_priority
         CHECK (priority IN ('high', 'normal', 'low')) NOT VALID;
 
@@ -249,12 +251,14 @@ CREATE TABLE entity_versions (
     updated_at    timestamptz NOT NULL DEFAULT now(),  -- when the row last changed
     event_id      uuid,                  -- the event that set `version`, provided that `event_version` equals it
     event_version bigint,                -- that event's version
-    recorded_at   timestamptz,           -- when that event was recorded, by its producer's clock
-    stream_id     text,                  -- that event's stream entry ID
+    recorded_at   timestamptz,           -- when that event, or the last with the same state, was recorded, by its
+                                         -- producer's clock
+    stream_id     text,                  -- the stream entry ID of the event that was recorded at `recorded_at`
     first_version bigint,                -- for `Order.NEXT`, the version since which all were applied or `skipped`
     skipped       int8multirange,        -- for `Order.NEXT`, the versions that an operator skipped
     reused_at     timestamptz,           -- when a reuse that left no dead letter was recorded; a later event clears it
     reused_version bigint,               -- the version of the event that was recorded at `reused_at`
+    state_digest  bigint,                -- for `Order.LATEST`, a digest of the ID, type and payload of `event_id`
     CONSTRAINT entity_versions_pkey PRIMARY KEY (consumer, topic, type, key)
 );
 
@@ -445,4 +449,4 @@ CREATE TABLE consumer_schema_version (
     CONSTRAINT consumer_schema_version_pkc PRIMARY KEY (version_num)
 );
 
-INSERT INTO consumer_schema_version VALUES ('consumer_0024');
+INSERT INTO consumer_schema_version VALUES ('consumer_0025');

@@ -108,12 +108,15 @@ class OperatorActions(ConsumerQueries):
         statement = f"SELECT 1 FROM {{message_failures}} f WHERE consumer = %s AND event_id = %s AND {IS_RUNNING}"
         return bool(self._run(connection, statement, (self.consumer, event_id)).fetchone())
 
-    def requeue(self, connection: Connection, numbers: Sequence[int], past_gap: Sequence[int]) -> set[int]:
+    def requeue(
+        self, connection: Connection, numbers: Sequence[int], past_gap: Sequence[int], forced: Sequence[int] = ()
+    ) -> set[int]:
         """Move dead letters to message_failures, due now. The caller must have locked them and their ledger rows.
 
         Args:
             past_gap: Numbers that may skip a version gap, unless an earlier version is itself waiting. Checking this
                 reads message_failures.
+            forced: Numbers that `Order.LATEST` applies although their versions were reused.
 
         Returns:
             The numbers moved. Events that are already waiting are skipped.
@@ -124,9 +127,10 @@ class OperatorActions(ConsumerQueries):
                     consumer, stream, stream_id, topic, event_id, type, key, version, fields, reason, past_gap,
                     error_class, error, causes, traceback, first_failed_at, last_failed_at, priority)
                 SELECT consumer, stream, stream_id, {TOPIC}, event_id, type, key, version, fields, 'failed',
-                       id = ANY (%(past_gap)s::bigint[]) AND NOT EXISTS (
+                       CASE WHEN reason = 'version_reused' THEN id = ANY (%(forced)s::bigint[])
+                       ELSE id = ANY (%(past_gap)s::bigint[]) AND NOT EXISTS (
                            SELECT FROM {{message_failures}} w WHERE w.consumer = d.consumer AND w.topic = d.topic
-                           AND w.key = d.key AND w.version < d.version),
+                           AND w.key = d.key AND w.version < d.version) END,
                        error_class, error, causes, traceback, first_failed_at, created_at, {_PRIORITY}
                 FROM {{dead_letters}} d WHERE id = ANY (%(numbers)s::bigint[])
                 ORDER BY array_position(%(numbers)s::bigint[], id)
@@ -141,7 +145,8 @@ class OperatorActions(ConsumerQueries):
             SELECT id FROM removed
         """
         parameters = {"consumer": self.consumer, "numbers": list(numbers), "past_gap": list(past_gap)}
-        return {number for (number,) in self._run(connection, statement, parameters | {"action": "requeued"})}
+        parameters |= {"forced": list(forced), "action": "requeued"}
+        return {number for (number,) in self._run(connection, statement, parameters)}
 
     def discard(self, connection: Connection, numbers: Sequence[int]) -> None:
         """Move dead letters that the caller has locked to failure_history."""

@@ -1,4 +1,4 @@
-"""SQL that restarts an `Order.NEXT` sequence at a dead letter. See `actions` for the rules on locks."""
+"""SQL that restarts a key's versions at a dead letter. See `actions` for the rules on locks."""
 
 # ruff: noqa: S608 - only constant SQL fragments are interpolated; values are parameters
 
@@ -27,14 +27,22 @@ class SequenceActions(ConsumerQueries):
     """The steps of a restart. The caller runs them in the transaction that requeues the dead letters."""
 
     def reused_letters(self, connection: Connection, numbers: Sequence[int]) -> dict[Entity, list[ReusedLetter]]:
-        """Return those of the dead letters that have a reused version, by sequence. Uses the primary key."""
+        """Return those of the dead letters that have a reused version, by entity. Uses primary keys.
+
+        Only `Order.LATEST` leaves a row for the event's type in entity_versions. Any other belongs to a sequence.
+        """
         statement = """
-            SELECT id, topic, key, version, stream, stream_id, fields FROM {dead_letters}
+            SELECT id, topic, key, version, (
+                SELECT type FROM {entity_versions} v
+                WHERE v.consumer = d.consumer AND v.topic = d.topic AND v.type = d.type AND v.key = d.key
+            ), stream, stream_id, fields
+            FROM {dead_letters} d
             WHERE id = ANY (%s::bigint[]) AND reason = %s
         """
         letters = defaultdict(list)
-        for number, topic, key, version, *entry in self._run(connection, statement, (list(numbers), VERSION_REUSED)):
-            letters[Entity(topic, SEQUENCE, key)].append(ReusedLetter(number, version, _origin(*entry)))
+        rows = self._run(connection, statement, (list(numbers), VERSION_REUSED))
+        for number, topic, key, version, type, *entry in rows:
+            letters[Entity(topic, type or SEQUENCE, key)].append(ReusedLetter(number, version, _origin(*entry)))
         return letters
 
     def current(self, connection: Connection, entity: Entity, *, lock: bool) -> StoredVersion | None:
@@ -51,20 +59,22 @@ class SequenceActions(ConsumerQueries):
     def unfinished(self, connection: Connection, entity: Entity) -> list[Origin]:
         """Return the origins of a key's versioned events that are waiting or could be requeued.
 
-        Uses message_failures_key and dead_letters_key.
+        Under `Order.LATEST`, the dead letters with a reused version and the forced events are left out, because they
+        cannot overwrite a later event. Uses message_failures_key and dead_letters_key.
         """
         statement = """
             SELECT stream, stream_id, fields FROM (
                 SELECT consumer, topic, key, version, stream, stream_id, fields FROM {message_failures}
-                WHERE reason <> 'key_blocked'
+                WHERE reason <> 'key_blocked' AND (%(is_sequence)s OR NOT past_gap)
                 UNION ALL
                 SELECT consumer, topic, key, version, stream, stream_id, fields FROM {dead_letters}
-                WHERE reason NOT IN ('lost', 'lost_applied') AND NOT cut
+                WHERE reason NOT IN ('lost', 'lost_applied') AND NOT cut AND (%(is_sequence)s OR reason <> %(reused)s)
             ) AS unfinished
             WHERE hashtextextended(key, 0) = hashtextextended(%(key)s, 0)
                 AND consumer = %(consumer)s AND topic = %(topic)s AND key = %(key)s AND version IS NOT NULL
         """
-        parameters = {"consumer": self.consumer, "topic": entity.topic, "key": entity.key}
+        parameters: dict[str, object] = {"consumer": self.consumer, **entity._asdict()}
+        parameters |= {"is_sequence": entity.is_sequence, "reused": VERSION_REUSED}
         return [_origin(*entry) for entry in self._run(connection, statement, parameters)]
 
     def restart(self, connection: Connection, entity: Entity, version: int) -> None:

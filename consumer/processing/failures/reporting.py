@@ -18,6 +18,7 @@ from outbox.loggers import Logger
 from outbox.telemetry.repeats import SECONDS, RepeatKey, RepeatLimiter, Throttle
 from outbox.text.counts import format_count
 from outbox.text.exceptions import SafeError, trim_traceback
+from outbox.transport.reports import NO_ORDER_REMEDY
 
 _log = Logger("consumer.process")  # the name is public: applications configure it
 _log.logger.addFilter(trim_traceback)
@@ -40,6 +41,7 @@ class Reporter:
         self._dead_letters = RepeatLimiter(float("inf"))
         self._reuses = RepeatLimiter(_INDIVIDUAL_REUSES)
         self._unknown_types: set[str] = set()
+        self._no_order_log = Throttle(SECONDS)
         self._unreadable_log = Throttle(_REMINDER_SECONDS)
         self._advice_given: set[str] = set()
         self._locked_log = Throttle(_REMINDER_SECONDS)
@@ -57,6 +59,8 @@ class Reporter:
                 _log_event(logging.DEBUG, "retry_later", "the handler postponed %s", item)
             elif item.outcome is RETRY and item.next_retry and item.failure:
                 self._retry(item, item.next_retry, item.failure)
+            elif item.outcome is PARKED and item.event and item.needs_order:
+                self._no_order(item.event.type)
             elif item.outcome is PARKED and item.event and item.handler is None and item.entity is None:
                 self._no_handler(item.event.type)
             elif item.outcome is PARKED and item.event and item.dead_letter:
@@ -86,16 +90,6 @@ class Reporter:
                 self._consumer.name, event_type, number, last, extra={"action": "version_reused", "more": number},
             )  # fmt: skip
         self._dead_letters.take_summaries()
-
-    def advise_on_versions(self) -> None:
-        """Warn if `Order.LATEST` handlers keep separate versions without saying so."""
-        if types := self._consumer.handler_table.types_with_unstated_scope():
-            _log.warning(
-                "consumer %s compares versions per event type, so a late update can undo a newer event of another "
-                "type, such as a deletion. In the Order.LATEST handlers of %s, set across_types=True to share one "
-                "version per key, or across_types=False if the types are independent",
-                self._consumer.name, ", ".join(map(repr, types)), extra={"action": "handler_advice"},
-            )  # fmt: skip
 
     def advise_on_parameters(self) -> None:
         """Warn of parameters that seem to be in the wrong order.
@@ -208,8 +202,6 @@ class Reporter:
             return
         if item.outcome is APPLIED:
             result = "was applied, although it was recorded before"
-        elif item.version == conflict.version:
-            result = "was skipped, because the key already has"
         else:
             result = "was skipped, although it was recorded after"
         _log.warning(
@@ -233,6 +225,13 @@ class Reporter:
                 event_type, self._consumer.name, self._limits.no_handler_seconds,
                 f"{spelling}; " if spelling else "", event_type,
                 extra={"action": "no_handler"},
+            )  # fmt: skip
+
+    def _no_order(self, event_type: str) -> None:
+        if self._no_order_log.allows(event_type):
+            _log.warning(
+                "consumer %s parks the events of %r that have a version, because their handler states no order. %s",
+                self._consumer.name, event_type, NO_ORDER_REMEDY, extra={"action": "no_order"},
             )  # fmt: skip
 
     def _unrecorded(self, item: Item, returned: str) -> None:

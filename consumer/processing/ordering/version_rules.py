@@ -5,20 +5,27 @@ A single event that is plainly in order is usually admitted by its ledger insert
 A version is *reused* if two events of an entity have it, or if their versions contradict the order in which they were
 recorded. `Order.LATEST` compares every event with the one that set the stored version, so it notices if an entity does
 not end with its last recorded event. `Order.NEXT` applies each version once, so it examines only the events it refuses.
+
+Both dead-letter a change that they refuse for that reason. If `Order.LATEST` learns of a reuse only after it has
+applied the later event, nothing is left to dead-letter, and the status reports the key.
 """
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 
 from consumer.handlers import Consumer
 from consumer.handlers.table import CATCH_ALL
 from consumer.ledger import Connection, DeadLetter, Entity, Ledger
 from consumer.ledger.origins import Origin
+from consumer.ledger.states import state_digest
 from consumer.ledger.versions import SHARED, StoredVersion
 from consumer.processing.failures.policy import park, park_or_dead_letter
 from consumer.processing.outcomes import APPLIED, DEAD, IGNORED, STALE, Item, Outcome
 from outbox.transport.reports import MISSING_VERSION_CAUSES, VERSION_REUSED
+
+#: A recorded table's versions are microseconds since the Unix epoch, and exceed this. No counter reaches it.
+_CLOCK_VERSIONS = 10**15
 
 
 class VersionRules:
@@ -31,6 +38,9 @@ class VersionRules:
 
     def admit(self, raw: Connection, items: Sequence[Item], lock_seconds: float) -> dict[Item, Outcome]:
         """Lock the versions of one unit, and advance them for the items that are in order."""
+        for item in items:  # an earlier transaction may have been rolled back
+            item.conflict = None
+            item.dead_letter = None
         sharing_types = items[0].sharing_types  # they can differ between the topics of one batch
         is_irregular = any(item.leased_retry or item.sharing_types != sharing_types for item in items)
         if len(items) == 1 or CATCH_ALL in sharing_types or is_irregular:
@@ -59,14 +69,12 @@ class VersionRules:
             other = newest.get(item.entity)
             if other is None or other.version < item.version:
                 newest[item.entity] = item
-        offered = {entity: StoredVersion(item.version, item.origin) for entity, item in newest.items()}
+        offered = {entity: item.offered for entity, item in newest.items()}
         first = items[0]
         assert first.event is not None
         versions = self._ledger.versions
         doubtful = versions.advance_in_order(raw, offered, first.event.type, first.sharing_types, lock_seconds)
         outcomes = {item: APPLIED for entity, item in newest.items() if entity not in doubtful}
-        for item in outcomes:
-            item.conflict = None
         rest = [item for item in items if item not in outcomes]
         superseded = [item for item in rest if item.entity not in doubtful]
         outcomes |= self._admit_latest(raw, superseded, offered)
@@ -78,51 +86,74 @@ class VersionRules:
         self, raw: Connection, items: Sequence[Item], stored: Mapping[Entity, StoredVersion | None]
     ) -> dict[Item, Outcome]:
         """Admit at most the newest item of each entity."""
-        reached: dict[Entity, StoredVersion] = {}
+        latest = dict(stored)
+        applied: dict[Entity, Item] = {}
+        repeated: dict[Entity, StoredVersion] = {}
         reused: dict[Entity, StoredVersion] = {}
-        outcomes = {}
+        outcomes = dict.fromkeys(items, STALE)
         for item in sorted(items, key=lambda item: -item.version):
-            assert item.entity is not None
-            current = reached.get(item.entity) or stored[item.entity]
-            version = item.version
-            origin = item.origin
-            if item.leased_retry:  # while it waited, earlier events may have been published again, behind it
-                origin = origin._replace(stream_id="")
-            item.conflict = None
-            if current and _contradicts(version, origin, current):
+            entity = item.entity
+            assert entity is not None
+            current = latest[entity]
+            if current is None or _replaces(item, current):
+                applied[entity] = item
+                latest[entity] = item.offered
+            elif _is_late(item, current):
+                pass
+            elif state_digest(item.delivery, current.origin.event_id) == current.state_digest:
+                # The state is confirmed, so a change that was recorded before this item must no longer be forced.
+                repeat = current._replace(origin=current.origin.moved_to(item.origin))
+                latest[entity] = repeat
+                repeated |= dict.fromkeys(item.version_scopes, repeat)
+                continue
+            elif not _is_replaced_counter(item, current):
+                outcomes[item] = _dead_letter_reuse(item, current, "To apply it")
+                continue
+            if current and (last := _find_outdating(item, current)):
                 item.conflict = current
-                conflicting = (StoredVersion(version, origin), current, reused.get(item.entity, current))
-                reused[item.entity] = max(conflicting, key=lambda event: event.origin)
-            if current is None or current.version < version:
-                outcomes[item] = APPLIED
-                for scope in item.version_scopes:
-                    reached[scope] = StoredVersion(version, origin)
-            else:
-                outcomes[item] = STALE
-        if reached:
-            self._ledger.versions.advance(raw, reached)
+                reused[entity] = max(last, reused.get(entity, last), key=lambda event: event.origin)
+        if applied:
+            self._advance(raw, applied.values())
+        if repeated:
+            self._ledger.versions.repeat(raw, repeated)
         if reused:
             self._ledger.versions.mark_reused(raw, reused)
-        return outcomes
+        return outcomes | dict.fromkeys(applied.values(), APPLIED)
+
+    def _advance(self, raw: Connection, items: Iterable[Item]) -> None:
+        """Store the items' versions. A forced item also ends the higher versions of the types that share its own."""
+        reached: dict[Entity, StoredVersion] = {}
+        for item in items:
+            entity = item.entity
+            if entity and entity.is_shared and _is_forced(item):
+                for sharing in self._of_sharing_types(raw, entity.topic, [entity.key]):
+                    self._ledger.versions.revoke(raw, sharing)
+            reached |= dict.fromkeys(item.version_scopes, item.offered)
+        self._ledger.versions.advance(raw, reached)
 
     def _include_sharing_types(self, raw: Connection, stored: dict[Entity, StoredVersion | None]) -> None:
         """Raise each shared version to the highest that a worker without ``across_types`` has stored for its types."""
         for topic in {entity.topic for entity in stored}:
             keys = [entity.key for entity in stored if entity.is_shared and entity.topic == topic]
-            for entity, of_type in self._ledger.versions.of_each_type(raw, topic, keys).items():
-                handler = self._consumer.handler_table.find(topic, entity.type)
-                if not (of_type and handler and handler.across_types):
-                    continue
+            for entity, of_type in self._of_sharing_types(raw, topic, keys).items():
                 shared = Entity(topic, SHARED, entity.key)
                 highest = stored[shared]
                 # At equal versions, the shared row may describe the event under examination, which would hide a reuse.
                 if highest is None or highest.version <= of_type.version:
                     stored[shared] = of_type
 
+    def _of_sharing_types(self, raw: Connection, topic: str, keys: Sequence[str]) -> dict[Entity, StoredVersion]:
+        """Return the keys' versions of each type whose handler has ``across_types``."""
+        found = {}
+        for entity, of_type in self._ledger.versions.of_each_type(raw, topic, keys).items():
+            handler = self._consumer.handler_table.find(topic, entity.type)
+            if of_type and handler and handler.across_types:
+                found[entity] = of_type
+        return found
+
     # --- Order.NEXT ---
 
     def _admit_next(self, raw: Connection, item: Item, entity: Entity, current: StoredVersion | None) -> Outcome:
-        item.conflict = None
         if current and item.version <= current.version:
             return self._refuse_passed(raw, item, entity, current)
         awaited = current.version + 1 if current else 1
@@ -147,13 +178,7 @@ class VersionRules:
             return STALE
         if not (contradicts or self._was_used_by_another(raw, item, current)):
             return STALE
-        error = (
-            f"version {item.version} is already used: the key is at {current.describe()}. If the key was deleted and "
-            "created again, requeue this event with --restart-sequence"
-        )
-        item.conflict = current
-        item.dead_letter = DeadLetter(item.delivery, item.event, VERSION_REUSED, error, attempts=0)
-        return DEAD
+        return _dead_letter_reuse(item, current, "If the key was deleted and created again")
 
     def _was_used_by_another(self, raw: Connection, item: Item, current: StoredVersion) -> bool:
         """Whether the item's version is known to have been applied, and the item is known not to be a replay.
@@ -173,6 +198,53 @@ class VersionRules:
             return park(item, "gap", self._gap_seconds)
         error = f"timed out waiting for version {awaited} (CONSUMER_GAP_SECONDS). {MISSING_VERSION_CAUSES}"
         return park_or_dead_letter(item, "gap", self._gap_seconds, error)
+
+
+def _dead_letter_reuse(item: Item, current: StoredVersion, condition: str) -> Outcome:
+    error = (
+        f"version {item.version} is already used: the key is at {current.describe()}. {condition}, requeue this event "
+        "with --restart-sequence"
+    )
+    item.conflict = current
+    item.dead_letter = DeadLetter(item.delivery, item.event, VERSION_REUSED, error, attempts=0)
+    return DEAD
+
+
+def _is_forced(item: Item) -> bool:
+    return item.leased_retry is not None and item.leased_retry.past_gap
+
+
+def _replaces(item: Item, current: StoredVersion) -> bool:
+    """Whether `Order.LATEST` applies an item. A forced item's version means nothing, so only its origin counts."""
+    if not _is_forced(item):
+        return item.version > current.version
+    if item.version > current.version:
+        return not (current.origin.event_id and current.origin.is_after(item.origin))
+    return not _is_late(item, current)
+
+
+def _is_late(item: Item, current: StoredVersion) -> bool:
+    """Whether an item that does not replace `current` was recorded before it, or is the event that set it."""
+    if item.version >= current.version and current.origin.is_after(item.origin):
+        return True
+    return not _contradicts(item.version, item.origin, current)
+
+
+def _is_replaced_counter(item: Item, current: StoredVersion) -> bool:
+    """Whether a producer still numbers a change itself, although a recorded table now publishes the key."""
+    return item.version < _CLOCK_VERSIONS <= current.version
+
+
+def _find_outdating(item: Item, current: StoredVersion) -> StoredVersion | None:
+    """Return the event with the lower version, if it seems to have been recorded after the other one."""
+    origin = item.origin
+    if _is_forced(item) or item.version == current.version:
+        return None
+    if item.leased_retry:  # while it waited, earlier events may have been published again, behind it
+        origin = origin._replace(stream_id="")
+    if not _contradicts(item.version, origin, current):
+        return None
+    return current if current.version < item.version else StoredVersion(item.version, origin)
 
 
 def _contradicts(version: int, origin: Origin, current: StoredVersion) -> bool:
