@@ -38,7 +38,7 @@ from benchmarks.workload.handlers import (
     engine_url,
     session_factory,
 )
-from consumer import Consumer, Envelope, Execute
+from consumer import Consumer, Envelope, Execute, Order
 from consumer.settings import ConsumerSettings
 from consumer.worker import Worker
 from outbox.cli.commands import tune_gc
@@ -150,7 +150,7 @@ def _database_worker(bench: Bench, topic: str) -> Iterator[Consume]:
     with session_factory(bench) as sessions:
         consumer = Consumer(topic, topics=[topic], database=sessions)
 
-        @consumer.on(EVENT_TYPE)
+        @consumer.on(EVENT_TYPE, order=Order.ANY)
         def credit(event: Envelope) -> None:
             with sessions.begin() as session:
                 session.execute(CREDIT, credit_parameters(event))
@@ -162,7 +162,7 @@ def _database_worker(bench: Bench, topic: str) -> Iterator[Consume]:
 def _session_worker(bench: Bench, topic: str) -> AbstractContextManager[Consume]:
     consumer = Consumer(topic, topics=[topic])
 
-    @consumer.on(EVENT_TYPE)
+    @consumer.on(EVENT_TYPE, order=Order.ANY)
     def credit(event: Envelope, session: Session) -> None:
         session.execute(CREDIT, credit_parameters(event))
 
@@ -172,7 +172,7 @@ def _session_worker(bench: Bench, topic: str) -> AbstractContextManager[Consume]
 def _execute_worker(bench: Bench, topic: str) -> AbstractContextManager[Consume]:
     consumer = Consumer(topic, topics=[topic])
 
-    @consumer.on(EVENT_TYPE)
+    @consumer.on(EVENT_TYPE, order=Order.ANY)
     def credit(event: Envelope, session: Session) -> Execute:
         return Execute(CREDIT, credit_parameters(event))
 
@@ -194,7 +194,7 @@ def _async_worker(bench: Bench, topic: str) -> AbstractContextManager[Consume]:
     sessions = async_sessionmaker(create_async_engine(engine_url(bench, "asyncpg")))
     consumer = Consumer(topic, topics=[topic], database=sessions)
 
-    @consumer.on(EVENT_TYPE)
+    @consumer.on(EVENT_TYPE, order=Order.ANY)
     async def credit(event: Envelope) -> None:
         async with sessions.begin() as session:
             await session.execute(CREDIT, credit_parameters(event))
@@ -210,7 +210,7 @@ _ASYNCPG = (Variant("hand-written", hand_written.async_loop, "baseline"), Varian
 
 def _raw_worker(bench: Bench, topic: str) -> AbstractContextManager[Consume]:
     consumer = Consumer(topic, topics=[topic])
-    consumer.on(EVENT_TYPE, raw=True)(credit_raw)
+    consumer.on(EVENT_TYPE, order=Order.ANY, raw=True)(credit_raw)
     return worker(bench, consumer)
 
 
@@ -222,7 +222,7 @@ _PSYCOPG = (Variant("hand-written", hand_written.raw_loop, "baseline"), Variant(
 
 def _batch_worker(bench: Bench, topic: str) -> AbstractContextManager[Consume]:
     consumer = Consumer(topic, topics=[topic])
-    consumer.on_batch(EVENT_TYPE, raw=True)(credit_many)
+    consumer.on_batch(EVENT_TYPE, order=Order.ANY, raw=True)(credit_many)
     return worker(bench, consumer)
 
 

@@ -21,7 +21,7 @@ import psycopg
 import redis
 
 from benchmarks.harness.measure import Bench, value
-from consumer import Consumer, Envelope
+from consumer import Consumer, Envelope, Order
 from consumer.ledger.retention import LedgerPartitions
 from consumer.settings import ConsumerSettings
 from consumer.worker import Worker
@@ -159,7 +159,7 @@ def _consuming(deployment: _Deployment, event_id: str) -> Iterator[_Workload]:
             events -= sum(worker.run_once().values())
 
     consumer = Consumer("wallet", topics=["payments0"])
-    consumer.on_batch("payment.received", raw=True)(_no_op)
+    consumer.on_batch("payment.received", order=Order.ANY, raw=True)(_no_op)
     settings = ConsumerSettings(database_url=deployment.postgres, redis_url=deployment.valkey)  # type: ignore[arg-type]  # strings are accepted
     with _relay(deployment) as relay, closing(Worker(consumer, settings)) as worker:
         worker.run_once()  # creates the partitions and the consumer group

@@ -30,7 +30,7 @@ latest = Consumer("latest", topics=["latest"], database=engine, retry=_RETRY)
 task = Consumer("task", queues=["task"], database=engine, retry=_RETRY)
 
 
-@plain.on("plain")
+@plain.on("plain", order=Order.ANY)
 @key.on("key", order=Order.KEY)
 @latest.on("latest", order=Order.LATEST)
 def handle(event: Envelope) -> None:

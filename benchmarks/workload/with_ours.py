@@ -67,11 +67,11 @@ def _consumer(form: str) -> Consumer:
         return _consumer_without_database(form)
     consumer = Consumer(_NAME, topics=_TOPICS, database=service.SessionLocal)
     if form == "raw":
-        consumer.on(_TYPE, raw=True)(credit_raw)
+        consumer.on(_TYPE, order=Order.ANY, raw=True)(credit_raw)
     elif form == "engine":
-        consumer.on(_TYPE)(credit_without_session)
+        consumer.on(_TYPE, order=Order.ANY)(credit_without_session)
     elif form == "waiting":
-        consumer.on(_TYPE)(credit_after_waiting)
+        consumer.on(_TYPE, order=Order.ANY)(credit_after_waiting)
     else:
         consumer.on(_TYPE, order=Order.KEY if form == "ordered" else Order.ANY)(credit)
         consumer.on("wallet.changed", order=Order.LATEST)(credit)
@@ -81,9 +81,9 @@ def _consumer(form: str) -> Consumer:
 def _consumer_without_database(form: str) -> Consumer:
     consumer = Consumer(_NAME, topics=_TOPICS)
     if form == "batch":
-        consumer.on_batch(_TYPE, raw=True)(credit_many)
+        consumer.on_batch(_TYPE, order=Order.ANY, raw=True)(credit_many)
     else:
-        consumer.on(_TYPE, raw=True)(credit_deferred)
+        consumer.on(_TYPE, order=Order.ANY, raw=True)(credit_deferred)
     return consumer
 
 
@@ -92,7 +92,7 @@ def _async_consumer() -> Consumer:
 
     consumer = Consumer(_NAME, topics=_TOPICS, database=service_async.SessionLocal)
 
-    @consumer.on(_TYPE)
+    @consumer.on(_TYPE, order=Order.ANY)
     async def credit_async(event: Envelope) -> None:
         await service_async.credit(event.key, event.payload["amount"])
 
@@ -105,7 +105,7 @@ def _django_consumer() -> Consumer:
     service_django.set_up()
     consumer = Consumer(_NAME, topics=_TOPICS, database="default")
 
-    @consumer.on(_TYPE)
+    @consumer.on(_TYPE, order=Order.ANY)
     def credit_django(event: Envelope) -> None:
         service_django.credit(event.key, event.payload["amount"])
 

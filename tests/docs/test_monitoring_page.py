@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from consumer import Consumer, Reject
+from consumer import Consumer, Order, Reject
 from consumer.settings import ConsumerSettings
 from consumer.worker import Worker
 from outbox.cli import app
@@ -37,7 +37,7 @@ def test_trace_sample_matches_the_output(database_url: str, redis_url: str, pref
 
     settings: dict[str, Any] = {"database_url": database_url, "redis_url": redis_url, "key_prefix": prefix}
     wallet = Consumer("wallet", topics=["customers"])
-    wallet.on("credited")(credit)
+    wallet.on("credited", order=Order.ANY)(credit)
     with RelayHarness(database_url, redis_url, prefix) as harness:
         event_id, *_ = harness.write(3, topic="customers", key="39", version=1)
         drain(harness.relay())

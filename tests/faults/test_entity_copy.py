@@ -87,15 +87,17 @@ def test_copy_equals_the_original_after_faults(shop, catalog, seed, caplog):
 
 @pytest.mark.parametrize("seed", SEEDS)
 @pytest.mark.parametrize("form", LATEST)
-def test_latest_reports_every_reused_key_that_differs(shop, catalog, seed, caplog):
+def test_latest_dead_letters_or_reports_every_reused_key_that_differs(shop, catalog, seed, caplog):
     with catalog.running():
         run_through_faults(shop, catalog, seed, reuse_keys=True)
         differing = differing_keys(shop, catalog)
         assert differing
-        assert differing <= catalog.marked_keys() <= shop.reused_keys
-        assert catalog.dead_letters() == []
-        eventually(lambda: "version-reused" in shop.problems(), poll_seconds=0.5)
-    assert differing <= logged_keys(caplog) <= shop.reused_keys
+        dead_letters = catalog.dead_letters()
+        dead_keys = {key for key, _, _ in dead_letters}
+        assert differing <= dead_keys | catalog.marked_keys() <= shop.reused_keys
+        assert {reason for _, _, reason in dead_letters} == {"version_reused"}
+        eventually(lambda: "dead-letters" in shop.problems(), poll_seconds=0.5)
+    assert differing - dead_keys <= logged_keys(caplog) <= shop.reused_keys
     assert catalog.counted_reuses() >= len(differing)
 
 

@@ -24,7 +24,7 @@ from sqlalchemy import create_engine, text
 from sqlalchemy.orm import Session
 from typer.testing import Result
 
-from consumer import Consumer, Envelope
+from consumer import Consumer, Envelope, Order
 from consumer.operations import doctor as consumer_doctor
 from consumer.settings import ConsumerSettings
 from consumer.worker import Worker
@@ -261,7 +261,7 @@ def test_standby_replaces_a_relay_with_a_half_open_connection(database_url: str,
 slow = Consumer("slow", topics=[TOPIC])
 
 
-@slow.on("credited")
+@slow.on("credited", order=Order.ANY)
 def credit_slowly(event: Envelope, session: Session) -> None:
     """Idle in the first event's transaction, unless the table `repaired` exists."""
     note(event, session)
@@ -424,7 +424,7 @@ def test_commit_in_a_handler_is_detected_through_a_pooler(
     """Detection relies on `application_name`, which the pooler forwards."""
     committing = Consumer("committing", topics=[TOPIC])
 
-    @committing.on("credited")
+    @committing.on("credited", order=Order.ANY)
     def handler(event: Envelope, session: Session) -> None:
         note(event, session)
         if event.version == 2:

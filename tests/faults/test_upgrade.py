@@ -284,7 +284,7 @@ def test_versions_keep_their_effect_after_an_upgrade(deployment, release, method
         if turn == 0:
             worker = deployment.start(release, command, TURN=str(turn))
         elif turn == 2:
-            worker = deployment.start(ROOT, command, TURN=str(turn))
+            worker = deployment.start(ROOT, command, TURN=str(turn), ACROSS_TYPES="no")
         else:
             worker = deployment.start(ROOT, command, TURN=str(turn), ACROSS_TYPES=method)
         wait_until_finished(harness, [event_ids[change] for change in finished_by(histories, turn)])

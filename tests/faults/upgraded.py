@@ -24,7 +24,7 @@ KEYS = 20
 ledger = Consumer("ledger", topics=[TOPIC])
 
 
-@ledger.on("credited")
+@ledger.on("credited", order=Order.ANY)
 @ledger.on("limited", order=Order.LATEST)
 def record_effect(event: Envelope, session: Session) -> None:
     session.execute(

@@ -1,7 +1,7 @@
 """A consumer of versioned events, which 0.4.0 and the current code can both run.
 
 An event's handler fails until the turn in its payload. ``TURN`` is the current turn. ``ACROSS_TYPES`` names the
-method that registers handlers with that option, and is unset for 0.4.0.
+method that registers handlers with that option. It is ``no`` for separate versions, and unset for 0.4.0.
 """
 
 import os
@@ -38,5 +38,7 @@ for event_type in LATEST_TYPES:
             ledger.on(event_type, order=Order.LATEST, across_types=True)(record_effect)
         case "on_batch":
             ledger.on_batch(event_type, order=Order.LATEST, across_types=True)(record_effects)
-        case _:
+        case "no":
+            ledger.on(event_type, order=Order.LATEST, across_types=False)(record_effect)
+        case _:  # the previous release lacks the option
             ledger.on(event_type, order=Order.LATEST)(record_effect)

@@ -12,7 +12,7 @@ import sqlalchemy
 from sqlalchemy import ForeignKey, text
 from sqlalchemy.orm import DeclarativeBase, Mapped, mapped_column, relationship
 
-from consumer import Consumer
+from consumer import Consumer, Order
 from consumer.processing.outcomes import Outcome
 from consumer.processing.processor import Processor
 from outbox.envelope import uuid7
@@ -89,7 +89,7 @@ class Bank(ExitStack):
         """Process one event per handler, as one group. The options are those of `Consumer`."""
         consumer = Consumer("bank", topics=["bank"], **options)
         for number, handler in enumerate(handlers):
-            consumer.on(f"type{number}", raw=raw, timeout_seconds=timeout_seconds)(handler)
+            consumer.on(f"type{number}", order=Order.ANY, raw=raw, timeout_seconds=timeout_seconds)(handler)
         return Processor(consumer, self.engine()).process([delivery(f"type{n}", n) for n in range(len(handlers))])
 
     def retry(self, processor: Processor) -> list[Outcome | None]:

@@ -57,7 +57,7 @@ def note(event: Envelope, session: Session) -> None:
 
 
 ledger = Consumer("ledger", topics=[TOPIC])
-ledger.on("credited")(note)
+ledger.on("credited", order=Order.ANY)(note)
 ledger.on(LATEST, order=Order.LATEST)(note)
 
 #: The equivalent consumer for jobs.

@@ -154,7 +154,7 @@ SOON = Retry(attempts=1000, first_seconds=0.02, longest_seconds=0.02)
 
 def wallet(*, name: str = "ledger") -> Consumer:
     consumer = Consumer(name, topics=[TOPIC], retry=SOON)
-    consumer.on("credited")(credit)
+    consumer.on("credited", order=Order.ANY)(credit)
     consumer.on("renamed", order=Order.LATEST)(rename)
     consumer.ignore("noise")
     return consumer

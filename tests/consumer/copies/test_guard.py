@@ -1,8 +1,9 @@
-"""A worker warns if a handler of a recorded table's events has no suitable order."""
+"""The orders that do not suit a recorded table's events."""
 
 import pytest
 
 from consumer import Consumer, Order
+from consumer.operations.order_checks import check_stated_orders
 from tests.support.copies import copying
 
 pytestmark = pytest.mark.long
@@ -34,11 +35,14 @@ def test_warning_names_each_consumer_and_type_once_and_spares_the_others(service
     ):
         services.worker(consumer)
     services.run_for(6, step_seconds=2)
-    warned = [record.args[:2] for record in caplog.records if "no suitable order" in record.msg]
-    both = "'product.saved' and 'product.deleted'"
-    assert warned == [
-        ("plain", both),
-        ("half", "'product.deleted'"),
-        ("sequence", "'product.saved'"),
-        ("everything", both),
-    ]
+    warned = [record.args[:2] for record in caplog.records if "not consecutive" in record.msg]
+    assert warned == [("sequence", "'product.saved'")]
+
+
+def test_doctor_finds_a_handler_without_an_order_before_the_first_change(services):
+    services.create()
+    services.relay()
+    services.run_for(2, step_seconds=2)
+    worker = services.worker(_handling("half", saved=LATEST, deleted={}))
+    [finding] = check_stated_orders(worker._transport, worker._consumer, streams=[], parked=[])
+    assert (finding.level, finding.what.split()[2]) == ("error", "'product.deleted'")

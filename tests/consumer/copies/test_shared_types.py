@@ -58,9 +58,9 @@ def test_handler_or_ignore_serves_the_other_topics(other):
         table = store(*steps).handler_table
         assert table.find("products", SAVED).copy
         assert table.leaves_ledger_row("products", SAVED)
-        assert table.unordered_types("products", [SAVED]) == []
+        assert not table.needs_order("products", SAVED)
         assert table.ignores("parts", SAVED) == (other is ignore)
-        assert table.unordered_types("parts", [SAVED]) == ([] if other is ignore else [SAVED])
+        assert table.needs_order("parts", SAVED) == (other is handle)
 
 
 @pytest.mark.parametrize("other", [handle, ignore])

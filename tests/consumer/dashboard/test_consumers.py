@@ -136,7 +136,7 @@ def test_page_names_the_keys_with_reused_versions(database_url, outbox_run):
     catalog = Consumer("catalog", topics=["products"])
     catalog.on("saved", order=Order.LATEST)(lambda event: None)
     with psycopg.connect(database_url) as connection:
-        for _ in range(2):
-            record(connection, Event(topic="products", type="saved", key="<b>lamp", version=1, payload={}))
+        for version in (1_798_736_400_000_000, 1):  # a recorded table's, and then the application's own
+            record(connection, Event(topic="products", type="saved", key="<b>lamp", version=version, payload=version))
     outbox_run(catalog)
     assert "&lt;b&gt;lamp</a>" in log_in(client(database_url, sources=None)).get("/consumers/catalog/").text

@@ -82,21 +82,21 @@ def test_late_event_is_told_from_a_reused_version(harness):
         return trace.trace(harness.settings(), uuid.UUID(event_id)).steps[-1]
 
     late = harness.event().id
-    (current,) = harness.write(1, key="123", version=3)
+    recorded = 1_798_736_400_000_000  # after a recorded table's version, a reuse leaves no dead letter
+    (current,) = harness.write(1, key="123", version=recorded)
     harness.write(1, key="123", version=2, id=late)
-    (restarted,) = harness.write(1, key="123", version=1)
-    (repeated,) = harness.write(1, key="123", version=3)
+    (restarted,) = harness.write(1, key="123", version=1, payload={"n": 2})
     consume(harness, "wallet", order=Order.LATEST)
-    for event_id, is_reuse in ((str(late), False), (restarted, True), (repeated, True)):
+    for event_id, is_reuse in ((str(late), False), (restarted, True)):
         step = last_step(event_id)
         assert ("was reused" in step.text, step.state == "wrong") == (is_reuse, is_reuse)
-        assert step.text.endswith(f"version 3, from event {current}")
+        assert step.text.endswith(f"version {recorded}, from event {current}")
 
-    harness.write(1, key="123", version=4)
+    harness.write(1, key="123", version=recorded + 1)
     consume(harness, "wallet", order=Order.LATEST)
     assert last_step(restarted).state == "done"
-    harness.db.execute("UPDATE entity_versions SET version = 5")  # as a worker of 0.4.0 does
-    assert last_step(restarted).text.endswith("now at version 5")
+    harness.db.execute("UPDATE entity_versions SET version = version + 1")  # as a worker of 0.4.0 does
+    assert last_step(restarted).text.endswith(f"now at version {recorded + 2}")
     harness.db.execute("ALTER TABLE entity_versions DROP COLUMN reused_at")  # as before `consumer migrate`
     assert last_step(restarted).text.endswith("this version or a later one")
 

@@ -116,8 +116,8 @@ def test_type_shares_its_version_only_in_its_topic(shop, engine, method):
         deliveries = [Delivery(event.topic, "1-0", stream_fields(event)) for event in events]
         return Processor(consumer, engine).process(deliveries)
 
-    process(earlier, INVOICE_SAVED(Invoice(1), key=1, version=9), ORDER_SAVED(Sale(1), key=2, version=9))
     late = INVOICE_DELETED(Invoice(1), key=1, version=5), ORDER_DELETED(Sale(1), key=2, version=5)
+    process(earlier, INVOICE_SAVED(Invoice(1), key=1, version=9), ORDER_SAVED(Sale(1), key=2, version=9))
     assert process(shop, *late) == ["applied", "stale"]
 
 

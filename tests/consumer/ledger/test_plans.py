@@ -103,10 +103,11 @@ def statements(connection: Connection, number: int) -> dict[str, Callable[[], ob
     event = delivery.event()
     job = replace(event, id=old_id, headers={UNIQUE: str(number)})
     origin = Origin.of(event, "1-0")
+    offered = StoredVersion(2, origin, state_digest=0)
     latest, shared, sequence = entities = [Entity(TOPIC, type, name) for type in ("saved", SHARED, SEQUENCE)]
 
     def insert_versioned(entity: Entity) -> object:
-        return connection.execute(*processed.insert_versioned(event, entity, origin, ["saved", "deleted"], 1))
+        return connection.execute(*processed.insert_versioned(event, entity, offered, ["saved", "deleted"], 1))
 
     return {
         "insert_one": lambda: connection.execute(*processed.insert_one(event.id, 1)),
@@ -125,10 +126,12 @@ def statements(connection: Connection, number: int) -> dict[str, Callable[[], ob
         "of_each_type": lambda: versions.of_each_type(connection, TOPIC, [name, "9"]),
         "advance": lambda: versions.advance(connection, dict.fromkeys(entities, StoredVersion(2, origin))),
         "advance_in_order": lambda: versions.advance_in_order(
-            connection, {shared: StoredVersion(2, origin)}, "saved", ["saved", "deleted"], 1
+            connection, {shared: offered}, "saved", ["saved", "deleted"], 1
         ),
         "mark_skipped": lambda: versions.mark_skipped(connection, sequence, range(2, 3)),
         "was_skipped": lambda: versions.was_skipped(connection, sequence, 2),
+        "repeat": lambda: versions.repeat(connection, dict.fromkeys(entities, offered)),
+        "revoke": lambda: versions.revoke(connection, latest),
         "mark_reused": lambda: versions.mark_reused(connection, dict.fromkeys(entities, StoredVersion(2, origin))),
         "wake_successors": lambda: ledger.missing_versions.wake_successors(connection, sequence, ROWS - 7),
         "has_predecessor": lambda: ledger.missing_versions.has_predecessor(connection, sequence, number + 2, ROWS),
@@ -199,7 +202,7 @@ def test_batch_does_not_keep_a_plan_from_when_the_tables_were_small(connect: Cal
     connection.execute("SET plan_cache_mode = force_generic_plan")
     versions = Ledger(CONSUMER).versions
     keys = ["1", "2", "3"]
-    newest = {Entity(TOPIC, SHARED, key): StoredVersion(2, Origin(1, uuid.uuid4().hex, "1-0")) for key in keys}
+    newest = {Entity(TOPIC, SHARED, key): StoredVersion(2, Origin(1, uuid.uuid4().hex, "1-0"), None, 0) for key in keys}
     calls = {
         "advance_in_order": lambda: versions.advance_in_order(connection, newest, "saved", ["saved", "deleted"], 1),
         "lock": lambda: versions.lock(connection, newest),

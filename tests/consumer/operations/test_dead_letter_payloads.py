@@ -16,7 +16,7 @@ from typing import Any
 import pytest
 from sqlalchemy.orm import Session
 
-from consumer import Consumer, Envelope, Retry
+from consumer import Consumer, Envelope, Order, Retry
 from tests.consumer.operations.shop import NAME, Shop
 from tests.consumer.operations.shop import shop as shop
 from tests.support.relay_harness import TOPIC, drain
@@ -70,7 +70,7 @@ def test_payload_bytes_are_preserved_at_each_stage(shop: Shop, time_zone: str, p
         }
 
     slow = Consumer(NAME, topics=[TOPIC], retry=Retry(2, 3600, 3600))
-    slow.on("credited")(shop.handle)
+    slow.on("credited", order=Order.ANY)(shop.handle)
     shop.work(lambda: shop.waiting() == len(ids), slow)
     assert stored("message_failures") == wanted
     shop.db.execute("UPDATE public.message_failures SET next_attempt_at = now()")

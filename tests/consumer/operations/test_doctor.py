@@ -8,6 +8,7 @@ import re
 import subprocess
 import sys
 from collections.abc import Callable, Iterator
+from contextlib import closing
 from datetime import UTC, datetime, timedelta
 from types import SimpleNamespace
 from typing import Any
@@ -15,6 +16,7 @@ from urllib.parse import quote
 
 import pytest
 
+from consumer import Consumer, Order
 from consumer.ledger import Ledger
 from consumer.operations import doctor
 from consumer.operations.doctor import examine
@@ -26,6 +28,7 @@ from outbox.errors import SettingsError
 from outbox.postgres import schema
 from tests.support import forkserver
 from tests.support.relay_harness import ROOT, TABLES, TOPIC, RelayHarness, drain, ledger
+from tests.support.waiting import eventually
 
 
 @pytest.fixture
@@ -336,3 +339,34 @@ def test_prepared_statements_shared_by_a_pooler_are_an_error(harness: RelayHarne
         findings = doctor._prepared(pooler, settings(harness, prepare_threshold=threshold))  # type: ignore[arg-type]
         assert [found.level for found in findings] == [level]
     assert harness.one("SELECT count(*) FROM pg_prepared_statements WHERE starts_with(name, 'outbox_')") == 0
+
+
+@pytest.mark.long
+def test_handler_without_an_order_is_reported_once_its_events_have_versions(harness: RelayHarness) -> None:
+    consumer = Consumer("ledger", topics=[TOPIC])
+    consumer.on("credited")(lambda event: None)
+
+    def levels(**options: Any) -> list[str]:
+        return [each.level for each in named(examine(consumer, settings(harness), **options), "handler-order")]
+
+    harness.write(1, version=None)
+    harness.write(1, type="other")
+    drain(harness.relay())
+    assert levels() == ["ok"]
+    harness.write(1)
+    drain(harness.relay())
+    assert levels() == ["error"]
+    assert levels(hosted=[consumer]) == []
+    with closing(Worker(consumer, settings(harness))) as worker:
+        eventually(lambda: worker.run_once() is None or harness.one("SELECT count(*) FROM message_failures") == 2)
+    harness.redis.xtrim(harness.key(), maxlen=0, approximate=False)
+    assert levels() == ["error"]
+
+
+def test_unstated_across_types_is_reported(harness: RelayHarness) -> None:
+    consumer = Consumer("ledger", topics=[TOPIC])
+    for type in ("saved", "deleted"):
+        consumer.on(type, order=Order.LATEST)(lambda event: None)
+    [finding] = named(examine(consumer, settings(harness)), "across-types")
+    assert finding.level == "error"
+    assert "'saved', 'deleted'" in finding.what

@@ -52,7 +52,7 @@ def reconcile(services, monkeypatch):
 
 def consumer_with(start=None, **options):
     consumer = Consumer("ledger", topics=[TOPIC], start=start)
-    consumer.on("credited")(note)
+    consumer.on("credited", order=Order.ANY)(note)
     consumer.on("opened", **options)(note)
     consumer.on("changed", **options)(note)
     return consumer

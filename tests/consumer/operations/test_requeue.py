@@ -91,7 +91,7 @@ def test_an_invalid_payload_is_applied_after_its_type_is_fixed(shop: Shop) -> No
 
         handler.__annotations__["event"] = Envelope[wanted]  # type: ignore[valid-type]
         created = Consumer(NAME, topics=[TOPIC])
-        created.on("credited")(handler)
+        created.on("credited", order=Order.ANY)(handler)
         return created
 
     (fits,) = shop.write(1, payload={"amount": 5})

@@ -103,7 +103,8 @@ def test_latest_batch_contains_the_newest_event_of_each_key(database: Database, 
     def named(version: int, key: str) -> Fields:
         return entry("renamed", {"name": f"{key}{version}"}, version=version, subject=key)
 
-    batch = deliveries(named(3, "A"), named(9, "A"), named(8, "A"), named(2, "B"), named(1, "B"))
+    first_a, late_a, late_b = named(3, "A"), named(8, "A"), named(1, "B")
+    batch = deliveries(first_a, named(9, "A"), late_a, named(2, "B"), late_b)
     assert processor.process(batch) == [STALE, RETRY, APPLIED, APPLIED, STALE]
     assert calls[0] == [("A", 9), ("B", 2)]
     assert dict(database.all("SELECT id, name FROM public.accounts")) == {"A": "A8", "B": "B2"}

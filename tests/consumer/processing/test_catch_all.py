@@ -35,8 +35,9 @@ def test_wakes_parked_events(bank, start):
 @pytest.mark.parametrize(("order", "expected"), [(Order.ANY, ["ab", "x", "c"]), (Order.LATEST, ["a", "b", "x", "c"])])
 def test_batches_keep_the_order_of_a_key(order: Order, expected: list[str]) -> None:
     app, calls = Consumer("bank", topics=["bank"]), []
-    app.on_batch("*", order=order)(lambda events, session: calls.append("".join(event.type for event in events)))
-    app.on("x")(lambda event, session: calls.append(event.type))
+    register = app.on_batch("*", order=order, across_types=False if order is Order.LATEST else None)
+    register(lambda events, session: calls.append("".join(event.type for event in events)))
+    app.on("x", order=Order.ANY)(lambda event, session: calls.append(event.type))
     events = [Event(topic="bank", type=kind, key="k", version=n, payload=n) for n, kind in enumerate("abxc", 1)]
     Rehearsal(app).deliver(*events, times=1, shuffled=False)
     assert calls == expected

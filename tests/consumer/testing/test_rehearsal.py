@@ -42,7 +42,7 @@ def consumer() -> Consumer:
 
     made.on("any")(act)
     made.on("impatient", retry=_ONCE)(act)
-    made.on("latest", order=Order.LATEST)(act)
+    made.on("latest", order=Order.LATEST, across_types=False)(act)
     made.on("next", order=Order.NEXT)(act)
     made.ignore("ignored")
 
@@ -51,7 +51,7 @@ def consumer() -> Consumer:
         for event in events:
             act(event, session)
 
-    @made.on_batch("newest", order=Order.LATEST)
+    @made.on_batch("newest", order=Order.LATEST, across_types=False)
     def act_newest(events: Any, session: Session) -> None:
         assert len({event.key for event in events}) == len(events)
         act_all(events, session)

@@ -13,7 +13,7 @@ import sqlalchemy as sa
 from sqlalchemy.ext.asyncio import AsyncSession
 from sqlalchemy.orm import Session, scoped_session, sessionmaker
 
-from consumer import Consumer, Execute, Reject, first_time
+from consumer import Consumer, Execute, Order, Reject, first_time
 from consumer.testing import Rehearsal
 from outbox import Event, NoTransaction, SettingsError, record
 from outbox.errors import HandlerMisuse
@@ -73,7 +73,7 @@ def test_recorded_events_can_be_delivered_to_another_consumer(wallet: Consumer, 
         )  # fmt: skip
 
     mails, seen = Consumer("mails", topics=["mails"]), []
-    mails.on("receipt")(lambda event, session: seen.append(event))
+    mails.on("receipt", order=Order.ANY)(lambda event, session: seen.append(event))
     mails.on("raw")(lambda event, session: seen.append(event))
     result = Rehearsal(wallet, lambda: Session(engine)).deliver(event())
     assert len(result.recorded) == 2

@@ -5,7 +5,7 @@ The test steps both loops by a second, as their blocking calls would. The counts
 
 import pytest
 
-from consumer import Consumer
+from consumer import Consumer, Order
 from outbox.scheduler import QUIET_SECONDS
 from tests.support import loop_clock
 from tests.support.relay_harness import TOPIC, drain, note
@@ -28,7 +28,7 @@ def run(relay, worker, seconds):
 def test_commands_per_minute(scenes, own_valkey, further_topics):
     topics = [TOPIC, *(f"topic-{number}" for number in range(further_topics))]
     consumer = Consumer("ledger", topics=topics)
-    consumer.on("credited")(note)
+    consumer.on("credited", order=Order.ANY)(note)
     scene = scenes(own_valkey().url, consumer=consumer)
     scene.relay.close()
     relay = scene.outbox.relay(stream_keep_seconds=3600)  # trimming follows the server's clock

@@ -109,8 +109,8 @@ ordered_ledger = consumer("ledger", credit_in_two_steps, Order.KEY)
 late = Consumer(os.environ.get("SOAK_CONSUMER", "late"), topics=[TOPIC])
 
 
-@late.on("credited")
-@late.on(LATEST)
+@late.on("credited", order=Order.ANY)
+@late.on(LATEST, order=Order.ANY)
 def record_late_effect(event: Envelope, session: Session) -> None:
     values = {"consumer": late.name, "id": event.id}
     session.execute(text("INSERT INTO public.late_effects VALUES (:consumer, :id)"), values)

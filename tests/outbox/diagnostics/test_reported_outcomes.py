@@ -33,14 +33,14 @@ UNKNOWN = "acknowledged by ledger; the outcome is unknown, because "
 
 def store(**options):
     consumer = Consumer("ledger", topics=[TOPIC], **options)
-    consumer.on("credited")(note)
+    consumer.on("credited", order=Order.ANY)(note)
     consumer.ignore("viewed")
 
-    @consumer.on("rejected")
+    @consumer.on("rejected", order=Order.ANY)
     def reject(event, session):
         raise Reject("the card of Ada has expired")
 
-    @consumer.on("failing", retry=Retry(first_seconds=3600, longest_seconds=3600))
+    @consumer.on("failing", order=Order.ANY, retry=Retry(first_seconds=3600, longest_seconds=3600))
     def fail(event, session):
         raise KeyError("the card of Ada")
 
@@ -148,8 +148,8 @@ def test_finished_event_of_a_key_with_a_reused_version_needs_attention(scene):
     consumer.on("set", order=Order.LATEST)(note)
     worker = scene.worker(consumer=consumer)
     worker.run_once()
-    versions = [("other", 1), ("4711", 2), ("4711", 1)]
-    other, _, reused = (publish(scene, "set", key=key, version=version)[0] for key, version in versions)
+    versions = [("other", 1), ("4711", 1_798_736_400_000_000), ("4711", 1)]  # such a reuse leaves no dead letter
+    other, _, reused = (publish(scene, "set", key=key, version=n, payload=n)[0] for key, n in versions)
     settle(scene, worker)
     steps = [trace(scene.outbox.settings(), uuid.UUID(each)).steps[-1] for each in (other, reused)]
     assert [(step.text, step.state) for step in steps] == [(FINISHED, "done"), (FINISHED, "wrong")]
@@ -183,7 +183,7 @@ def test_dead_letter_that_is_applied_later_finishes(scene, repair):
         act(scene, partial(dead_letters.discard, forget=True))
         scene.redis.xgroup_setid(scene.outbox.key(), "ledger", "0")
     fixed = Consumer("ledger", topics=[TOPIC])
-    fixed.on("rejected")(note)
+    fixed.on("rejected", order=Order.ANY)(note)
     settle(scene, scene.worker(consumer=fixed))
     assert outcome(scene, event_id) == FINISHED
 

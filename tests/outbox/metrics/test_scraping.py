@@ -15,7 +15,7 @@ import pytest
 from prometheus_client.parser import text_string_to_metric_families
 from sqlalchemy.orm import Session
 
-from consumer import Consumer, Envelope, Reject, Retry
+from consumer import Consumer, Envelope, Order, Reject, Retry
 from consumer.processing.outcomes import Outcome
 from consumer.settings import ConsumerSettings
 from consumer.worker import Worker
@@ -118,7 +118,7 @@ def test_restarts_and_events_create_no_new_series(harness: RelayHarness) -> None
     restarts = int(fault_seconds(5, 200))
     applied = 0
 
-    @wallet.on("paid")
+    @wallet.on("paid", order=Order.ANY)
     @mailer.job("send")
     def count(_event: Envelope, _session: Session) -> None:
         nonlocal applied
@@ -214,7 +214,7 @@ def test_relay_and_consumer_export_endless_retries_as_a_problem(harness: RelayHa
     retry = Retry(retry_on=(ConnectionError,), first_seconds=600)
     wallet = Consumer("wallet", topics=["payments"], retry=retry)
 
-    @wallet.on("paid")
+    @wallet.on("paid", order=Order.ANY)
     def charge(_event: Envelope, _session: Session) -> None:
         raise ConnectionError("the bank is down")
 

@@ -9,7 +9,7 @@ import shlex
 import pytest
 
 import consumer.cli
-from consumer import Consumer
+from consumer import Consumer, Order
 from outbox.cli import app
 from outbox.operations import record_rows
 from outbox.retry import Stop
@@ -60,7 +60,7 @@ class Site(Services):
     def consumer(self, name, topic="products"):
         handled = self.handled.setdefault(name, [])
         reader = Consumer(name, topics=[topic], start="earliest")
-        reader.on("product.saved")(lambda event, session: handled.append(event.key))
+        reader.on("product.saved", order=Order.ANY)(lambda event, session: handled.append(event.key))
         return self.worker(reader)
 
     def change(self, rows):

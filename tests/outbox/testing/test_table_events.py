@@ -19,7 +19,7 @@ import sqlalchemy as sa
 from sqlalchemy.ext.asyncio import AsyncSession
 from sqlalchemy.orm import Session
 
-from consumer import Consumer, Envelope, Reject
+from consumer import Consumer, Envelope, Order, Reject
 from consumer.testing import Rehearsal
 from outbox import Event, record
 from outbox.testing import CapturedEvents, capture
@@ -79,7 +79,7 @@ def test_rehearsal_delivers_the_exact_payload(url: str) -> None:
         connection.execute("""INSERT INTO products VALUES ('a', '{"é":  0.12345678901234567890120}')""")
     received: list[bytes] = []
     store = Consumer("store", topics=["products"])
-    store.on("product.saved")(lambda event: received.append(event.data))
+    store.on("product.saved", order=Order.ANY)(lambda event: received.append(event.data))
     Rehearsal(store).deliver(*events)
     assert [(data,) for data in received] == rows(url, "data")[1:]
     assert b"0.12345678901234567890120" in received[0]

@@ -70,13 +70,13 @@ def _for_each(handler: Callable[[Envelope, Session], None]) -> Callable[[list[En
 def joined_ledger(service: CommittingService) -> Consumer:
     """Return `ledger` with handlers that commit their own sessions."""
     made = Consumer("ledger", topics=[TOPIC], retry=Retry(ATTEMPTS), database=service.database)
-    made.on("paid")(service.handler(credit))
+    made.on("paid", order=Order.ANY)(service.handler(credit))
     made.on("limited", order=Order.LATEST)(service.handler(limit))
     return made
 
 
 ledger = Consumer("ledger", topics=[TOPIC], retry=Retry(ATTEMPTS))
-ledger.on("paid")(credit)
+ledger.on("paid", order=Order.ANY)(credit)
 ledger.on("limited", order=Order.LATEST)(limit)
 
 ordered_ledger = Consumer("ledger", topics=[TOPIC], retry=Retry(ATTEMPTS))
@@ -84,7 +84,7 @@ ordered_ledger.on("paid", order=Order.KEY)(credit_in_order)
 ordered_ledger.on("limited", order=Order.LATEST)(limit)
 
 batched_ledger = Consumer("ledger", topics=[TOPIC], retry=Retry(ATTEMPTS))
-batched_ledger.on_batch("paid")(_for_each(credit))
+batched_ledger.on_batch("paid", order=Order.ANY)(_for_each(credit))
 batched_ledger.on_batch("limited", order=Order.LATEST)(_for_each(limit))
 
 job_consumer = Consumer("job_consumer", queues=[QUEUE], retry=Retry(ATTEMPTS))

@@ -243,7 +243,7 @@ def with_crash_record(world: World) -> None:
     with_published_events(world)
     crashing = Consumer("ledger", topics=[TOPIC])
     crashing.on("limited", order=Order.LATEST)(limit)
-    crashing.on("paid")(lambda event, session: os._exit(0))
+    crashing.on("paid", order=Order.ANY)(lambda event, session: os._exit(0))
     world.worker(crashing, state=world.worker_state).run()
 
 

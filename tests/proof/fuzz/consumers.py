@@ -18,12 +18,12 @@ def refuse(event: Envelope, session: Session) -> None:
 
 
 own = Consumer(ledger.name, topics=[TOPIC])
-own.on("credited")(note)
+own.on("credited", order=Order.ANY)(note)
 own.on(LATEST, order=Order.LATEST)(note)
-own.on(REFUSED)(refuse)
+own.on(REFUSED, order=Order.ANY)(refuse)
 
 _service = CommittingService("psycopg", os.environ["DATABASE_URL"])
 joined = Consumer(ledger.name, topics=[TOPIC], database=_service.database)
-joined.on("credited")(_service.handler(note))
+joined.on("credited", order=Order.ANY)(_service.handler(note))
 joined.on(LATEST, order=Order.LATEST)(_service.handler(note))
-joined.on(REFUSED)(_service.handler(refuse))
+joined.on(REFUSED, order=Order.ANY)(_service.handler(refuse))

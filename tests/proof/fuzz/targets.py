@@ -60,7 +60,7 @@ def meet(event: Envelope[Person], session: sqlalchemy.orm.Session) -> None: ...
 
 
 readers, workers = Consumer("readers", topics=["payments"]), Consumer("workers", queues=["mail"])
-readers.on("paid")(pay)
+readers.on("paid", order=Order.ANY)(pay)
 readers.on("moved", order=Order.LATEST)(move)
 readers.on("met", order=Order.NEXT)(meet)
 workers.job("send")(ignore)

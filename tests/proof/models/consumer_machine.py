@@ -116,7 +116,7 @@ class ConsumerMachine(FaultMachine):
             self._end_handler(reach, event)
             return Execute(EFFECT, effect(event))
 
-        @created.on_batch("counted")
+        @created.on_batch("counted", order=Order.ANY)
         def counted(events: list[Envelope], session: Session) -> None:
             session.execute(EFFECT, [effect(event) for event in events])
             self._end_handler(reach, *events)
@@ -310,6 +310,8 @@ class ConsumerMachine(FaultMachine):
         self._settle()
         failed = self.events_of("SELECT event_id FROM message_failures UNION ALL SELECT event_id FROM dead_letters")
         self.model.check_none_lost(self.effects(), failed)
+        reused = self.events_of("SELECT event_id FROM dead_letters WHERE reason = 'version_reused'")
+        self.model.check_reuses(self.effects(), reused)
         blocked = self.events_of("SELECT event_id FROM message_failures WHERE reason = 'key_blocked'")
         self.model.check_blocked(self.effects(), blocked)
         self.bugs.clear()

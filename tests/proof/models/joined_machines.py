@@ -39,7 +39,7 @@ class JoinedConsumerMachine(ConsumerMachine):
         self._services[name] = service
         created = Consumer(GROUP, topics=[STREAM], retry=RETRY, database=service.database)
 
-        @created.on_batch("counted")
+        @created.on_batch("counted", order=Order.ANY)
         def counted(events: list[Envelope]) -> None:
             for event in events:
                 service.execute(EFFECT, effect(event))

@@ -118,7 +118,7 @@ class Delivery:
     """An event that may be delivered any number of times and in any order.
 
     Attributes:
-        record: Distinguishes separate events that have the same version.
+        record: Distinguishes separate events that have the same version. It is the payload.
     """
 
     type: str
@@ -139,11 +139,14 @@ class Effects:
         self.orders = orders
         self.delivered: set[Delivery] = set()
         self.discarded: set[Delivery] = set()
+        self._recorded: list[Delivery] = []  # by first delivery
         self._by_key: dict[str, list[Delivery]] = {}  # the events with order "key", by first delivery
 
     def deliver(self, delivery: Delivery) -> None:
         if self.orders[delivery.type] == "key" and delivery not in self.delivered:
             self._by_key.setdefault(delivery.key, []).append(delivery)
+        if delivery not in self.delivered:
+            self._recorded.append(delivery)
         self.delivered.add(delivery)
 
     # --- guarantees
@@ -177,10 +180,22 @@ class Effects:
         assert len(failed) == len(set(failed)), f"stored as failed twice: {failed}"
         assert not set(effects) & set(failed), f"both applied and failed: {set(effects) & set(failed)}"
         newest = {name: max(versions) for name, versions in _versions(effects).items()}
+        last = {(event.type, event.key): event for event in self._recorded}
         for event in self.delivered - self.discarded - set(effects) - set(failed):
             is_versioned = self.orders[event.type] in ("latest", "next")
             stale = is_versioned and event.version <= newest.get((event.type, event.key), 0)
             assert stale, f"{event} is lost"
+            if self.orders[event.type] == "latest" and event == last[event.type, event.key]:
+                assert event.version < newest[event.type, event.key], f"{event} reuses a version, and was dropped"
+
+    def check_reuses(self, effects: Sequence[Delivery], reused: Collection[Delivery]) -> None:
+        """With order "latest", a late event is not a reuse, unless another event has its version."""
+        for event in reused:
+            if self.orders[event.type] == "latest":
+                earlier = self._recorded[: self._recorded.index(event)]
+                rivals = [each for each in effects if each in earlier or each.version == event.version]
+                versions = _versions(rivals).get((event.type, event.key), [])
+                assert event.version <= max(versions, default=0), f"{event} is dead-lettered, but it is new or late"
 
     def check_blocked(self, effects: Sequence[Delivery], blocked: Collection[Delivery]) -> None:
         """Once the system is idle, an event is parked for its key only behind an unfinished event of that key."""

@@ -25,7 +25,7 @@ EXECUTIONS = text(
 NUMBERS = list(range(12))
 
 
-def started(app, then=lambda event: None, *, prepare_threshold=5, **options):
+def started(app, then=lambda event: None, *, prepare_threshold=5, order=Order.ANY, **options):
     """Return a processor whose handler adds a note."""
 
     def handler(event):
@@ -33,7 +33,7 @@ def started(app, then=lambda event: None, *, prepare_threshold=5, **options):
         then(event)
 
     consumer = app.consumer()
-    consumer.on("note", **options)(app.adapted(handler))
+    consumer.on("note", order=order, **options)(app.adapted(handler))
     processor = Processor(consumer, app.bank.engine(prepare_threshold))
     app.bank.callback(processor.close)
     processor.process([delivery("note", -1, key="first", version=1)])
@@ -72,10 +72,10 @@ def test_long_groups_share_prepared_statements_if_the_consumer_prepares_its_own(
 
 
 def test_prepared_inserts_recognize_duplicates_and_stale_versions(app):
+    stale = delivery("note", "stale", key="first", version=1)
     processor = started(app, order=Order.LATEST)
     fresh = [delivery("note", n, key=f"it's $1 %s \\ {n}", version=2) for n in NUMBERS]
     assert processor.process(fresh[-1:]) == [APPLIED]
-    stale = delivery("note", "stale", key="first", version=1)
     assert processor.process([*fresh[:-1], stale, fresh[-1]]) == [*[APPLIED] * 11, STALE, DUPLICATE]
     assert sorted(map(int, app.bank.notes)) == NUMBERS
 

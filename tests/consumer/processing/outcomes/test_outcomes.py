@@ -45,14 +45,14 @@ from tests.support.wallet import (
 
 
 def test_each_delivery_has_one_outcome(database: Database, engine: sqlalchemy.Engine) -> None:
-    once = uuid7()
+    once, earlier = uuid7(), uuid7()
     batch = deliveries(
         entry(id=once),
         entry(id=once),  # published twice, in one batch
         entry("noise"),
         entry("shipped"),  # unknown type
         entry("renamed", {"name": "B"}, version=2),
-        entry("renamed", {"name": "A"}, version=1),
+        entry("renamed", {"name": "A"}, version=1, id=earlier),
         entry("renamed", {"name": "C"}),
         entry("renamed", {"name": "C"}, version=3, subject=None),
         entry(data=b"{"),
@@ -73,13 +73,13 @@ def test_each_delivery_has_one_outcome(database: Database, engine: sqlalchemy.En
 
 
 def test_stopping_leaves_no_trace_of_unstarted_events(database: Database, engine: sqlalchemy.Engine) -> None:
-    once = uuid7()
+    once, late_a, late_b = uuid7(), uuid7(), uuid7()
     batch = deliveries(
         entry(id=once),
         entry("renamed", {"name": "B"}, version=2),
-        entry("renamed", {"name": "A"}, version=1),
+        entry("renamed", {"name": "A"}, version=1, id=late_a),
         entry("renamed", {"name": "D"}, subject="B", version=2),
-        entry("renamed", {"name": "C"}, subject="B", version=1),
+        entry("renamed", {"name": "C"}, subject="B", version=1, id=late_b),
         entry(id=once),
         entry("noise"),
         entry(data=b"{"),
@@ -303,8 +303,10 @@ def test_an_older_or_unversioned_event_does_not_overwrite(
 ) -> None:
     """The unversioned event is dead-lettered and also has a ledger row, which makes 6 rows rather than 5."""
     transport = MemoryTransport()
-    for version, name in [(5, "E"), (3, "C"), (7, "G"), (6, "F"), (7, "X"), (None, "N")]:
-        transport.add(TOPIC, entry("renamed", {"name": name}, version=version))
+    recorded = [(3, "C"), (5, "E"), (6, "F"), (7, "G"), (7, "G"), (None, "N")]
+    entries = [entry("renamed", {"name": name}, version=version) for version, name in recorded]
+    for position in (1, 0, 3, 2, 4, 5):
+        transport.add(TOPIC, entries[position])
     outcomes = drain(start(wallet(), transport, batch_size=batch_size), transport, deliveries=6)
     assert outcomes == {APPLIED: 2, STALE: 3, DEAD: 1}
     assert database.all("SELECT name, version FROM public.accounts") == [("G", 7)]
@@ -320,7 +322,7 @@ def test_an_update_before_its_create_does_not_touch_its_neighbors(
     consumer = Consumer("ledger", topics=[TOPIC])
     refused: list[int] = []
 
-    @consumer.on("credited")
+    @consumer.on("credited", order=Order.ANY)
     def apply(event: Envelope, session: Session) -> None:
         if event.key == "A" and event.version == 2 and not refused:
             refused.append(2)

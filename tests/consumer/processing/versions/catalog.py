@@ -22,6 +22,7 @@ _sequence = itertools.count()
 
 def change(version, type="updated", *, key="lamp", clock_error=0.0, **fields):
     """Record and publish an event now, on a producer whose clock is ahead by `clock_error` seconds."""
+    fields.setdefault("payload", {"change": next(_sequence)})
     fields.setdefault("id", uuid.UUID(int=uuid7().int + (round(clock_error * 1000) << 80)))
     return Delivery(TOPIC, _stream_id(), entry(type, subject=key, version=version, **fields))
 

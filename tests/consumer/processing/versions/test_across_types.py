@@ -9,7 +9,7 @@ import pytest
 from consumer import Consumer, Order
 from consumer.processing.processor import Processor
 from consumer.testing import Rehearsal
-from outbox import Event
+from outbox import Event, EventType
 from outbox.errors import SettingsError
 from tests.consumer.processing.application import ASYNC_DRIVERS, SYNC_DRIVERS, Application
 from tests.consumer.processing.versions.catalog import PER_TYPE, SHARED, change
@@ -105,22 +105,37 @@ def test_rehearsal_ends_with_the_deletion_in_any_order(seed):
     assert applied[-1].type == "deleted"
 
 
-@pytest.mark.parametrize(
-    ("stated", "warnings"),
-    [
-        ({"a": None}, 0),
-        ({"a": True, "b": False}, 0),
-        ({"a": None, "b": None}, 1),
-        ({"a": True, "b": None}, 1),
-        ({"*": None}, 1),
-    ],
-)
-def test_worker_warns_once_if_several_types_leave_the_option_open(start, caplog, stated, warnings):
+def stating(across_types_by_type):
     consumer = Consumer("ledger", topics=[TOPIC])
-    for type, across_types in stated.items():
+    for type, across_types in across_types_by_type.items():
         consumer.on(type, order=Order.LATEST, across_types=across_types)(lambda event: None)
-    start(consumer, MemoryTransport()).run_once()
-    assert sum("across_types=True" in message for message in caplog.messages) == warnings
+    return consumer
+
+
+@pytest.mark.parametrize("stated", [{"a": None, "b": None}, {"a": True, "b": None}, {"*": None}])
+def test_several_types_must_state_the_option(start, stated):
+    consumer = stating(stated)
+    remedy = "across_types=True to share"
+    with pytest.raises(SettingsError, match=remedy):
+        start(consumer, MemoryTransport())
+    with pytest.raises(SettingsError, match=remedy):
+        Rehearsal(consumer)
+
+
+@pytest.mark.parametrize("stated", [{"a": None}, {"a": True, "b": False}, {"a": False, "*": False}])
+def test_one_type_need_not_state_the_option(stated):
+    consumer = stating(stated)
+    consumer.on("other", order=Order.ANY)(lambda event: None)
+    event = Event(topic=TOPIC, type="a", key="lamp", version=1, payload={})
+    assert Rehearsal(consumer).deliver(event).outcomes == {"applied": 1}
+
+
+def test_declarations_of_different_topics_need_not_state_the_option():
+    consumer = Consumer("ledger", topics=["a", "b"])
+    for name in "ab":
+        consumer.on(EventType(name, name, dict), order=Order.LATEST)(lambda event: None)
+    events = [Event(topic=name, type=name, key="lamp", version=1, payload={}) for name in "ab"]
+    assert Rehearsal(consumer).deliver(*events).outcomes == {"applied": 2}
 
 
 @pytest.mark.parametrize(("order", "across_types"), [(Order.ANY, True), (Order.NEXT, False), (Order.LATEST, "yes")])

@@ -20,7 +20,7 @@ from tests.support.wallet import TOPIC, entry
 #: The columns that describe an event count only if the row has a version.
 VERSIONS = """
     SELECT type, key, version, reused_at::text,
-        CASE WHEN event_version = version THEN (event_id, recorded_at, stream_id)::text END
+        CASE WHEN event_version = version THEN (event_id, recorded_at, stream_id, state_digest)::text END
     FROM entity_versions WHERE version IS NOT NULL OR reused_at IS NOT NULL
 """
 
@@ -36,7 +36,9 @@ def random_fetches(seed):
             event_id = uuid.UUID(f"{milliseconds:012x}7000800000000000{number:02x}{place:02x}")
             type = generator.choice(["updated", "updated", "updated", "deleted"])
             version = 3 * number + generator.randint(-2, 5)
-            fields = entry(type, id=event_id, subject=generator.choice("abcdefgh"), version=version)
+            fields = entry(
+                type, {"n": generator.randint(1, 3)}, id=event_id, subject=generator.choice("abcdefgh"), version=version
+            )
             fetch.append(Delivery(TOPIC, f"{number}-{place}", fields))
         fetches.append((generator.choice([SHARED, SHARED, PER_TYPE]), fetch))
     return fetches
@@ -44,7 +46,7 @@ def random_fetches(seed):
 
 def history(catalog, fetches):
     """Return the outcomes and the stored versions after each fetch."""
-    catalog.sql("TRUNCATE processed_messages, entity_versions")
+    catalog.sql("TRUNCATE processed_messages, entity_versions, dead_letters")
     steps = []
     for options, fetch in fetches:
         catalog.deploy(options, batch=True)
@@ -60,7 +62,7 @@ def test_result_equals_that_of_examining_every_event(catalog, seed):
         examined = history(catalog, fetches)
     for (outcomes, rows), expected in zip(history(catalog, fetches), examined, strict=True):
         assert (outcomes, rows) == expected, rows ^ expected[1]
-    assert catalog.reported_keys
+    assert catalog.database.dead
 
 
 @pytest.mark.parametrize("options", [SHARED, PER_TYPE], ids=["shared", "per_type"])
@@ -79,7 +81,7 @@ def test_statement_locks_the_shared_row_even_if_it_does_not_advance_it(catalog, 
     catalog.deliver(change(2))
     versions = Versions("ledger")
     shared = Entity(TOPIC, "*", "lamp")
-    offered = {shared: StoredVersion(version, Origin.of(change(version, clock_error=1).event(), "1-0"))}
+    offered = {shared: StoredVersion(version, Origin.of(change(version, clock_error=1).event(), "1-0"), state_digest=0)}
     with psycopg.connect(catalog.database.url) as batch:
         doubtful = versions.advance_in_order(batch, offered, "updated", ["updated", "deleted"], 1)
         assert doubtful == ({shared} if version == 1 else set())
@@ -97,13 +99,13 @@ def test_batch_advances_on_the_applications_driver(bank, driver):
     processor = Processor(consumer, bank.engine())
     bank.callback(processor.close)
     for note, (versions, outcomes) in enumerate(
-        [((5, 5), ["applied", "applied"]), ((4, 6), ["stale", "applied"]), ((3, 3), ["stale", "stale"])]
+        [((5, 5), ["applied", "applied"]), ((4, 6), ["dead", "applied"]), ((3, 3), ["dead", "dead"])]
     ):
         keys = zip((awkward, "NULL"), versions, strict=True)
         assert processor.process([delivery(awkward, note, key, version) for key, version in keys]) == outcomes
 
 
-def test_reuse_is_reported_if_a_worker_without_the_option_wins_a_race(catalog):
+def test_reuse_is_found_if_a_worker_without_the_option_wins_a_race(catalog):
     """The batch has advanced the shared row, and then found its own type's row at the same version."""
     catalog.deploy(PER_TYPE)
     catalog.deliver(change(6))
@@ -114,8 +116,7 @@ def test_reuse_is_reported_if_a_worker_without_the_option_wins_a_race(catalog):
     """
     catalog.sql(shared_row, [TOPIC, reuse.event().id])
     catalog.deploy(SHARED, batch=True)
-    assert catalog.processor.process([reuse, change(1, key="desk")]) == ["stale", "applied"]
-    assert catalog.reported_keys == ["lamp"]
+    assert catalog.processor.process([reuse, change(1, key="desk")]) == ["dead", "applied"]
 
 
 def test_reuse_that_was_rolled_back_with_its_batch_is_not_logged(catalog, caplog):
@@ -124,4 +125,5 @@ def test_reuse_that_was_rolled_back_with_its_batch_is_not_logged(catalog, caplog
     catalog.failing = {failing.event().id}
     fetch = [change(1, key="desk"), failing, change(4), change(1, key="sofa")]
     assert catalog.processor.process(fetch) == ["applied", "retry", "applied", "applied"]
+    assert "version_reused" not in caplog.text
     assert "reused version" not in caplog.text

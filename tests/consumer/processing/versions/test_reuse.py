@@ -95,10 +95,10 @@ def test_version_without_a_known_event_still_shows_a_reuse(catalog, options):
 def test_reuse_within_one_batch_is_reported(catalog):
     catalog.deploy(SHARED, batch=True)
     catalog.processor.process(life(1, 2, 1) + life(1, 2, key="healthy"))
-    assert catalog.reported_keys == ["lamp"]
+    assert reported(catalog) == {"lamp"}
 
 
-def test_latest_logs_counts_and_shows_a_reuse_until_a_later_event_is_applied(catalog, start, caplog):
+def test_latest_logs_counts_and_shows_an_overwritten_event_until_a_later_event_is_applied(catalog, start, caplog):
     def problems():
         status = stored_consumers(catalog.database.connection, "public")["ledger"]
         return [(each.level, each.code, "'lamp'" in each.what) for each in consumer_problems(status)]
@@ -106,38 +106,24 @@ def test_latest_logs_counts_and_shows_a_reuse_until_a_later_event_is_applied(cat
     catalog.deploy(SHARED)
     transport = MemoryTransport()
     metrics = Metrics()
-    first, second, late, recreated = life(1, 2, 3, 1)
-    for each in (first, second, recreated):
+    history = enumerate((1, 3, 4, 2), -4)
+    first, second, late, recreated = [change(version, clock_error=10 * age) for age, version in history]
+    for each in (first, recreated, second):
         transport.add(TOPIC, each.fields)
-    assert drain(start(catalog.consumer, transport, observer=metrics), transport, deliveries=3)["stale"] == 1
+    assert drain(start(catalog.consumer, transport, observer=metrics), transport, deliveries=3)["applied"] == 3
     [record] = [record for record in caplog.records if getattr(record, "action", "") == "version_reused"]
-    assert record.event_id == str(recreated.event().id)
-    assert str(second.event().id) in record.getMessage()
+    assert record.event_id == str(second.event().id)
+    assert str(recreated.event().id) in record.getMessage()
     assert b'outbox_consumer_reused_versions_total{consumer="ledger"} 1.0' in metrics.render()[0]
     catalog.deliver(late)
     assert problems() == [("error", "version-reused", True)]
-    catalog.deliver(change(4, clock_error=1))
+    catalog.deliver(change(5, clock_error=1))
     assert problems() == []
-
-
-@pytest.mark.long
-@pytest.mark.parametrize("options", [SHARED, PER_TYPE], ids=["shared", "per_type"])
-@pytest.mark.parametrize("is_batch", [False, True])
-def test_only_a_key_whose_last_event_has_a_lower_version_is_outdated(catalog, options, is_batch):
-    catalog.deploy(options, batch=is_batch)
-    for name, versions in {"resent": (1, 2, 2), "recreated": (1, 2, 1)}.items():
-        for order in itertools.permutations(range(3)):
-            key = f"{name} {order}"
-            history = [change(version, key=key, clock_error=10 * age) for age, version in enumerate(versions, -3)]
-            catalog.processor.process([history[position] for position in order])
-    summaries = reuse_summaries(catalog.database.connection, "public")["ledger"]
-    found = [(each.is_outdated, each.count, {key.split()[0] for key in each.keys}) for each in summaries]
-    assert found == [(True, 6, {"recreated"}), (False, 6, {"resent"})]
 
 
 def test_reuse_in_the_schema_of_the_last_release_is_not_known_to_be_outdated(catalog):
     catalog.deploy(SHARED)
-    catalog.deliver(*life(1, 2, 1))
+    catalog.deliver(*reversed(life(2, 1)))
     connection = catalog.database.connection
     with connection.transaction(force_rollback=True):
         connection.execute("ALTER TABLE entity_versions DROP COLUMN reused_version")
@@ -250,7 +236,7 @@ def test_key_that_was_recreated_twice_is_restarted_one_lifetime_at_a_time(catalo
 
 def test_later_event_in_the_same_backlog_ends_the_report(catalog):
     catalog.deploy(SHARED)
-    catalog.deliver(*life(1, 1, clock_error=-60), change(2, clock_error=-50))
+    catalog.deliver(*reversed(life(1, 0, clock_error=-60)), change(2, clock_error=-50))
     assert catalog.reported_keys == []
 
 
@@ -267,7 +253,5 @@ def test_stream_orders_events_that_have_one_time_and_random_ids(catalog):
     catalog.deploy(SHARED)
     now = datetime.now(UTC).isoformat()
     late, newer, recreated = [change(version, id=uuid.uuid4(), time=now) for version in (1, 2, 1)]
-    catalog.deliver(newer, late)
+    assert catalog.deliver(newer, late, recreated) == ["applied", "stale", "dead"]
     assert catalog.reported_keys == []
-    catalog.deliver(recreated)
-    assert catalog.reported_keys == ["lamp"]

@@ -86,7 +86,7 @@ def test_many_streams_are_read_one_fetch_at_a_time_in_turn_and_in_order(start: C
         for version in range(1, 601):
             transport.add(lane, entry(subject=lane, version=version))
     consumer = Consumer("ledger", topics=[TOPIC])
-    consumer.on_batch("credited", raw=True)(lambda events, _: batches.append(list(events)))
+    consumer.on_batch("credited", order=Order.ANY, raw=True)(lambda events, _: batches.append(list(events)))
     worker = start(consumer, transport, batch_size=200, lanes={TOPIC: 4}, claim_seconds=60)
     while sum(map(len, batches)) < 1000:
         worker.run_once()
@@ -108,7 +108,9 @@ def test_blocking_read_that_returns_one_stream_is_followed_by_the_others(start: 
         for version in range(1, 16):
             transport.add(lane, entry(subject=lane, version=version))
     consumer = Consumer("ledger", topics=[TOPIC])
-    consumer.on_batch("credited", raw=True)(lambda events, _: keys.update(event.key for event in events))
+    consumer.on_batch("credited", order=Order.ANY, raw=True)(
+        lambda events, _: keys.update(event.key for event in events)
+    )
     start(consumer, transport, lanes={TOPIC: 8}, block_seconds=0.5, claim_seconds=60, check_seconds=60).run_once()
     assert keys == set(lanes)
 
@@ -234,7 +236,7 @@ def test_prefetched_event_is_stale_after_a_newer_version(database: Database, sta
 def test_slow_handlers_reduce_the_fetch_and_read_sizes(database, start, monkeypatch):
     consumer, calls = Consumer("ledger", topics=[TOPIC]), []
 
-    @consumer.on("credited", raw=True)
+    @consumer.on("credited", order=Order.ANY, raw=True)
     def credit(event, connection):
         calls.append(event.id)
         if len(calls) > 16:  # after the first fetch, eight calls fit in a fetch
@@ -257,7 +259,7 @@ def test_batch_ends_early_when_events_become_slow(
     """The batch was sized for fast events, so running all of it would hold locks for too long."""
     consumer, done = Consumer("ledger", topics=[TOPIC]), list[str]()
 
-    @consumer.on("credited", raw=True)
+    @consumer.on("credited", order=Order.ANY, raw=True)
     def add(event: Envelope, connection: Any) -> None:
         if len(done) >= 16 + 64:
             time.sleep(delay_seconds)
@@ -287,7 +289,7 @@ def test_fixed_call_overhead_does_not_shrink_batches(
     monkeypatch.setattr("consumer.worker.batch_size._BATCH_SECONDS", 0.05)
     consumer, calls = Consumer("ledger", topics=[TOPIC]), list[int]()
 
-    @consumer.on_batch("credited", raw=True)
+    @consumer.on_batch("credited", order=Order.ANY, raw=True)
     def refresh(events: Sequence[Envelope], connection: Any) -> None:
         connection.execute("SELECT pg_sleep(0.1)")
         calls.append(len(events))

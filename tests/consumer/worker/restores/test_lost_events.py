@@ -46,7 +46,7 @@ def refuse(event, session):
 
 app = Consumer("ledger", topics=[TOPIC], retry=Retry(attempts=1000))
 for order in Order:
-    app.on(order.name, order=order)(refuse)
+    app.on(order.name, order=order, across_types=False if order is Order.LATEST else None)(refuse)
 #: Takes the place of an order, whose name is the event type.
 ACROSS_TYPES = SimpleNamespace(name="ACROSS_TYPES")
 app.on(ACROSS_TYPES.name, order=Order.LATEST, across_types=True)(refuse)
@@ -565,9 +565,10 @@ def lose_trimmed_versions(failover, order):
 @pytest.mark.parametrize("order", [Order.LATEST, ACROSS_TYPES, Order.NEXT])
 def test_reconcile_repairs_versions_whose_events_redis_no_longer_has(failover, order):
     worker, applied = lose_trimmed_versions(failover, order)
-    suppressed = failover.publish(order, 2)
+    suppressed = failover.publish(order, 2, payload={"n": 2})
     failover.run(worker)
     assert failover.effects() == applied
+    assert failover.letters() == [(suppressed[0], "version_reused")]
     code, output = failover.repair()
     assert code == 3
     assert f"committed ones:\n  {TOPIC} A\n" in output
