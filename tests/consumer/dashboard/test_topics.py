@@ -8,7 +8,7 @@ from dataclasses import replace
 
 import pytest
 
-from consumer import Consumer, Reject, Retry
+from consumer import Consumer, Order, Reject, Retry
 from consumer.settings import ConsumerSettings
 from consumer.worker import Worker
 from outbox.diagnostics.judge.consumers import reported_counts
@@ -212,11 +212,11 @@ def store(harness):
     consumer = Consumer("store", topics=[TOPIC], start="earliest", retry=Retry(retry_on=(OSError,), first_seconds=600))
     consumer.ignore("viewed")
 
-    @consumer.on("credited")
+    @consumer.on("credited", order=Order.ANY)
     def reject(event, session):
         raise Reject("unknown currency")
 
-    @consumer.on("debited")
+    @consumer.on("debited", order=Order.ANY)
     def fail(event, session):
         raise OSError("the bank is unavailable")
 

@@ -238,7 +238,7 @@ def test_record_of_late_entries_is_trimmed_with_them(services):
 
 def test_outbox_run_applies_the_events_that_the_test_has_recorded(outbox_database_url, outbox_run):
     consumer = Consumer("mailer", topics=[TOPIC], start="latest")
-    consumer.on("credited")(lambda event, session: None)
+    consumer.on("credited", order=Order.ANY)(lambda event, session: None)
     with psycopg.connect(outbox_database_url) as connection:
         record(connection, Event(topic=TOPIC, type="credited", payload={}))
     assert outbox_run(consumer) == {"applied": 1}

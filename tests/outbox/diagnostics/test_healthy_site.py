@@ -6,7 +6,7 @@ import psycopg
 import pytest
 from psycopg import sql
 
-from consumer import Consumer, RetryLater
+from consumer import Consumer, Order, RetryLater
 from consumer.settings import ConsumerSettings
 from consumer.worker import Worker
 from outbox.cli.application import app as outbox_cli
@@ -47,9 +47,9 @@ class Site:
             raise RetryLater(4 * NIGHT_SECONDS)
 
         consumer = Consumer("wallet", topics=[TOPIC])
-        consumer.on("reminded")(postpone)
+        consumer.on("reminded", order=Order.ANY)(postpone)
         for type in types:
-            consumer.on(type)(lambda event, session: self.applied.add(str(event.id)))
+            consumer.on(type, order=Order.ANY)(lambda event, session: self.applied.add(str(event.id)))
         urls = {"database_url": self.consumer_url, "redis_url": self.outbox.redis_url, "key_prefix": self.outbox.prefix}
         worker = self._stack.enter_context(closing(Worker(consumer, ConsumerSettings(**urls, block_seconds=0.01))))
         worker.run_once()

@@ -8,7 +8,7 @@ from contextlib import ExitStack, closing
 import pytest
 from sqlalchemy import make_url
 
-from consumer import Consumer, Reject
+from consumer import Consumer, Order, Reject
 from consumer.cli import app as consumer_cli
 from consumer.operations.doctor import examine
 from consumer.settings import ConsumerSettings
@@ -32,7 +32,7 @@ pytestmark = pytest.mark.long
 def billing(*topics):
     consumer = Consumer("billing", topics=topics or [TOPIC])
 
-    @consumer.on("credited")
+    @consumer.on("credited", order=Order.ANY)
     def apply(event, session):
         raise Reject("unknown currency")
 

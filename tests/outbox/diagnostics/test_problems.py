@@ -16,7 +16,7 @@ import redis
 from psycopg.rows import dict_row
 from typer.testing import Result
 
-from consumer import Consumer, Reject, RetryLater
+from consumer import Consumer, Order, Reject, RetryLater
 from consumer.cli.application import app as consumer_cli
 from consumer.dashboard import summary
 from consumer.dashboard.sources import Sources
@@ -237,7 +237,7 @@ def test_worker_reports_between_fetches_of_one_read(
     monkeypatch.setattr("consumer.worker.batch_size._OVERRUN_SECONDS", 0)  # one event per fetch
     consumer = Consumer("wallet", topics=[TOPIC])
 
-    @consumer.on("credited", raw=True)
+    @consumer.on("credited", order=Order.ANY, raw=True)
     def credit(event: Any, connection: Any) -> None:
         connection.row_factory = dict_row
         raise TimeoutError

@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 from typer.testing import Result
 
-from consumer import Consumer, Reject
+from consumer import Consumer, Order, Reject
 from consumer.settings import ConsumerSettings
 from consumer.worker import Worker
 from outbox import Event
@@ -38,7 +38,7 @@ def states(found: Trace) -> list[tuple[str, str]]:
 
 def consume(harness: RelayHarness, handler: Any, topic: str = TOPIC) -> None:
     consumer = Consumer("wallet", topics=[topic])
-    consumer.on("credited")(handler)
+    consumer.on("credited", order=Order.ANY)(handler)
     settings: dict[str, Any] = {
         "database_url": harness.database_url,
         "redis_url": harness.redis_url,

@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from consumer import Consumer
+from consumer import Consumer, Order
 from consumer.settings import ConsumerSettings
 from consumer.worker import Worker
 from outbox.diagnostics.monitoring import status
@@ -61,7 +61,7 @@ def test_stopped_consumer_prevents_trimming(harness: RelayHarness) -> None:
     """Uses 400 entries instead of the case's 20,000. Status names the group, and MAXLEN is never used."""
     relay, group = eager_relay(harness, stream_keep_seconds=0), ManualGroup(harness)
     mailer = Consumer("mailer", topics=[TOPIC])
-    mailer.on("credited")(lambda event, session: None)
+    mailer.on("credited", order=Order.ANY)(lambda event, session: None)
 
     def work() -> None:
         settings = ConsumerSettings(

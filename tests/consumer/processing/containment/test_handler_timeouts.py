@@ -19,7 +19,7 @@ from sqlalchemy import text
 from sqlalchemy.ext.asyncio import AsyncSession
 from sqlalchemy.orm import Session
 
-from consumer import Consumer, Envelope, Retry
+from consumer import Consumer, Envelope, Order, Retry
 from consumer.processing.containment import timeouts
 from consumer.processing.outcomes import Outcome
 from consumer.processing.processor import Processor
@@ -243,8 +243,8 @@ def test_forked_process_has_its_own_watchdog_and_loop(call: CallHandler, engine:
 @pytest.mark.usefixtures("late_statement_timeout")
 def test_timeout_fails_only_its_own_event(slow: Any, engine: sqlalchemy.Engine) -> None:
     consumer = Consumer("kinds", topics=["accounts"])
-    consumer.on("credited")(credit)
-    consumer.on("slow", timeout_seconds=0.05)(slow)
+    consumer.on("credited", order=Order.ANY)(credit)
+    consumer.on("slow", order=Order.ANY, timeout_seconds=0.05)(slow)
     processor = Processor(consumer, engine)
     batch = [delivery("credited"), delivery("slow"), delivery("credited")]
     assert processor.process(batch) == [Outcome.APPLIED, Outcome.RETRY, Outcome.APPLIED]

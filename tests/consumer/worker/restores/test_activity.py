@@ -11,7 +11,7 @@ from urllib.parse import urlsplit
 import pytest
 import sqlalchemy
 
-from consumer import Consumer
+from consumer import Consumer, Order
 from consumer.ledger.checkpoints import Checkpoints
 from outbox.embedded import EmbeddedServerError
 from outbox.errors import StaleConsumer
@@ -53,7 +53,7 @@ def slow_handler(scene, *, is_async=False, database=None, **settings):
         entered.set()
         await asyncio.to_thread(may_finish.wait)
 
-    consumer.on("credited")(wait_async if is_async else wait)
+    consumer.on("credited", order=Order.ANY)(wait_async if is_async else wait)
     worker = scene.worker(consumer=consumer, takeover_seconds=TAKEOVER, **settings)
     scene.publish(1)
     with ThreadPoolExecutor(1) as executor:

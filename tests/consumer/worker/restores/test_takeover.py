@@ -6,7 +6,7 @@ import threading
 
 import pytest
 
-from consumer import Consumer
+from consumer import Consumer, Order
 from consumer.cli import app
 from consumer.ledger import Ledger
 from consumer.ledger.checkpoints import Checkpoints
@@ -121,7 +121,7 @@ def test_concurrent_outcomes_are_verified_if_the_server_changes_before_their_set
     """The periodic check is the first to see the standby, while a finished event waits in the handler pool."""
     consumer, started = Consumer("ledger", topics=[TOPIC]), []
 
-    @consumer.on("credited")
+    @consumer.on("credited", order=Order.ANY)
     def credit(event, session):
         started.append(event.id)
         note(event, session)
@@ -285,7 +285,7 @@ def test_failover_during_a_backfill_does_not_skip_its_page(scene):
 @pytest.mark.long
 def test_unused_topic_is_not_reported_after_a_restore(scene):
     consumer = Consumer("ledger", topics=[TOPIC, "refunds"])
-    consumer.on("credited")(note)
+    consumer.on("credited", order=Order.ANY)(note)
     worker = scene.worker(consumer=consumer)
     scene.production.restore(back_up_then_apply(scene, worker))
     check(worker)
