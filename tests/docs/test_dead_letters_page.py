@@ -34,5 +34,5 @@ def test_every_reason_is_explained() -> None:
     assert {"attempts", "payload", "gap", "undecodable"} <= reasons, "the pattern no longer matches the source"
     printed = {printed_reason(reason, waiting=False) for reason in reasons}
     assert sorted(explained) == sorted(printed)
-    only_waiting = {"retrying", "key_blocked", "scheduled"}
+    only_waiting = {"retrying", "key_blocked", "no_order", "scheduled"}
     assert {*REASONS} == printed | only_waiting, "shell completion must offer every reason"
