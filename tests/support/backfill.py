@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from functools import partial
 from typing import Any
 
-from consumer import Consumer
+from consumer import Consumer, Order
 from consumer.ledger import Ledger
 from consumer.ledger.gaps import Cause, Gap, list_gaps
 from consumer.ledger.operator.gap_reports import summarize_gap
@@ -19,7 +20,8 @@ from tests.support.waiting import eventually
 
 def handlers(name: str = "ledger", **options: Any) -> Consumer:
     consumer = Consumer(name, **(options if "queues" in options else {"topics": [TOPIC], **options}))
-    (consumer.job if consumer.has_queues else consumer.on)("credited")(note)
+    register = consumer.job if consumer.has_queues else partial(consumer.on, order=Order.ANY)
+    register("credited")(note)
     consumer.ignore("noise")
     return consumer
 

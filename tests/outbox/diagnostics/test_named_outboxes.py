@@ -7,12 +7,13 @@ import uuid
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, closing
 from dataclasses import replace
+from functools import partial
 from typing import Any
 
 import pytest
 from typer.testing import Result
 
-from consumer import Consumer, Envelope, Reject
+from consumer import Consumer, Envelope, Order, Reject
 from consumer.dashboard.sources import Sources
 from consumer.settings import ConsumerSettings
 from consumer.worker import Worker
@@ -56,7 +57,7 @@ class NamedOutboxes:
 
     def worker(self, name: str = "wallet", **source: Any) -> Worker:
         consumer = Consumer(name, **(source or {"topics": [TOPIC]}))
-        register = consumer.job if consumer.has_queues else consumer.on
+        register = consumer.job if consumer.has_queues else partial(consumer.on, order=Order.ANY)
 
         @register("credited")
         def credit(event: Envelope, session: Any) -> None:

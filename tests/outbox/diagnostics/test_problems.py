@@ -8,6 +8,7 @@ from collections.abc import Callable, Iterator
 from contextlib import ExitStack
 from dataclasses import asdict, replace
 from datetime import timedelta
+from functools import partial
 from typing import Any
 
 import psycopg
@@ -67,8 +68,9 @@ def start_worker(harness: RelayHarness) -> Iterator[StartWorker]:
 
 def wallet(error: Exception | None = None, **source: Any) -> Consumer:
     consumer = Consumer("wallet", **(source or {"topics": [TOPIC]}))
+    register = consumer.job if consumer.has_queues else partial(consumer.on, order=Order.ANY)
 
-    @(consumer.job if consumer.has_queues else consumer.on)("credited")
+    @register("credited")
     def credit(event: Any, session: Any) -> None:
         if error:
             raise error

@@ -7,12 +7,13 @@ import re
 import threading
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
+from functools import partial
 from typing import Any
 
 import psycopg
 import pytest
 
-from consumer import Consumer, Reject, RetryLater
+from consumer import Consumer, Order, Reject, RetryLater
 from consumer.cli.application import app as consumer_cli
 from consumer.settings import ConsumerSettings
 from consumer.worker import Worker
@@ -52,7 +53,9 @@ class OutboxAndConsumer:
     def worker(self, handler: Callable[[], object] = lambda: None, **options: Any) -> Worker:
         consumer = Consumer("wallet", queues=["mail"]) if self.jobs else Consumer("wallet", topics=[TOPIC])
 
-        @(consumer.job if self.jobs else consumer.on)("credited")
+        register = consumer.job if self.jobs else partial(consumer.on, order=Order.ANY)
+
+        @register("credited")
         def credit(event: Any, session: Any) -> None:
             handler()
 
