@@ -7,6 +7,7 @@ import time
 from collections.abc import Callable
 from contextlib import suppress
 from datetime import timedelta
+from functools import partial
 from unittest import mock
 
 import psycopg
@@ -218,7 +219,7 @@ def _stop_in_handler(world: World, stopping: Consumer, on: Callable[[str], Calla
 def stop_consumer(world: World) -> None:
     stopping = Consumer("ledger", topics=[TOPIC])
     stopping.on("limited", order=Order.LATEST)(limit)
-    _stop_in_handler(world, stopping, stopping.on)
+    _stop_in_handler(world, stopping, partial(stopping.on, order=Order.ANY))
 
 
 def _abandon_deliveries(world: World, group: str, stream: str) -> None:
