@@ -8,6 +8,7 @@ from collections.abc import Callable, Iterator
 from contextlib import ExitStack
 from dataclasses import asdict, replace
 from datetime import timedelta
+from functools import partial
 from typing import Any
 
 import psycopg
@@ -16,7 +17,7 @@ import redis
 from psycopg.rows import dict_row
 from typer.testing import Result
 
-from consumer import Consumer, Reject, RetryLater
+from consumer import Consumer, Order, Reject, RetryLater
 from consumer.cli.application import app as consumer_cli
 from consumer.dashboard import summary
 from consumer.dashboard.sources import Sources
@@ -67,8 +68,9 @@ def start_worker(harness: RelayHarness) -> Iterator[StartWorker]:
 
 def wallet(error: Exception | None = None, **source: Any) -> Consumer:
     consumer = Consumer("wallet", **(source or {"topics": [TOPIC]}))
+    register = consumer.job if consumer.has_queues else partial(consumer.on, order=Order.ANY)
 
-    @(consumer.job if consumer.has_queues else consumer.on)("credited")
+    @register("credited")
     def credit(event: Any, session: Any) -> None:
         if error:
             raise error
@@ -237,7 +239,7 @@ def test_worker_reports_between_fetches_of_one_read(
     monkeypatch.setattr("consumer.worker.batch_size._OVERRUN_SECONDS", 0)  # one event per fetch
     consumer = Consumer("wallet", topics=[TOPIC])
 
-    @consumer.on("credited", raw=True)
+    @consumer.on("credited", order=Order.ANY, raw=True)
     def credit(event: Any, connection: Any) -> None:
         connection.row_factory = dict_row
         raise TimeoutError
