@@ -15,7 +15,7 @@ from consumer.processing.outcomes import APPLIED, DEAD, DUPLICATE, PARKED, RETRY
 from outbox.envelope import Envelope
 from outbox.envelope.context import context_of
 from outbox.loggers import Logger
-from outbox.telemetry.repeats import RepeatKey, RepeatLimiter, Throttle
+from outbox.telemetry.repeats import SECONDS, RepeatKey, RepeatLimiter, Throttle
 from outbox.text.counts import format_count
 from outbox.text.exceptions import SafeError, trim_traceback
 from outbox.transport.reports import NO_ORDER_REMEDY
