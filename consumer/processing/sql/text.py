@@ -49,7 +49,8 @@ _SET_LOCAL = re.compile(
 )
 _SET_SESSION = re.compile(
     r"""(?:re)?set\s+ (?!local\b | all\b | constraints\b | transaction(?!_timeout) | names\b | xml\b)
-        (?:session\s+(?!authorization))?+ (?!characteristics) (time\s+zone | session\s+authorization | [\w."]+)""",
+        (?!session\s+characteristics) (?:session\s++(?!authorization))?
+        (time\s+zone | session\s+authorization | [\w."]+)""",
     re.VERBOSE,
 )
 _TEMPORARY_TABLE = re.compile(

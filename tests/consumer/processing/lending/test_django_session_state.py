@@ -216,3 +216,15 @@ def test_persistent_connection_keeps_its_state_as_between_requests(site, monkeyp
 )
 def test_similar_statements_leave_no_state(statement):
     assert not parse(statement).has_other_session_state
+
+
+@pytest.mark.parametrize(("statement", "settings"), [
+    ("SET SESSION AUTHORIZATION tenant", ("session_authorization",)),
+    ("RESET SESSION  AUTHORIZATION", ("session_authorization",)),
+    ("SET SESSION SESSION AUTHORIZATION tenant", ("session_authorization",)),
+    ("SET SESSION ROLE tenant", ("role",)),
+    ("SET session_replication_role = replica", ("session_replication_role",)),
+    ("SET SESSION CHARACTERISTICS AS TRANSACTION READ ONLY", ()),
+])  # fmt: skip
+def test_session_keyword_is_told_from_a_settings_name(statement, settings):
+    assert parse(statement).session_settings == settings
