@@ -6,6 +6,7 @@ from datetime import datetime
 from typing import Any
 
 from outbox.envelope import LIFO, PRIORITY, QUEUE_PREFIX, RUN_AT, Event, Job, decode_json, is_queue
+from outbox.envelope.events import with_payload
 from outbox.postgres.schema import COLUMNS
 
 
@@ -14,11 +15,13 @@ def event_from_row(values: tuple[Any, ...]) -> Event:
     row = dict(zip(COLUMNS, values, strict=True))
     data, event_id, headers = row.pop("data"), row.pop("event_id"), dict(row.pop("headers") or {})
     payload = data if row["content_type"] else decode_json(data)
-    if not is_queue(topic := row.pop("topic")):
-        return Event(topic=topic, id=event_id, payload=payload, headers=headers, **row)
-    at, priority, lifo = headers.pop(RUN_AT, None), headers.pop(PRIORITY, "normal"), LIFO in headers
-    headers.pop(LIFO, None)
-    return Job(
-        queue=topic.removeprefix(QUEUE_PREFIX), id=event_id, payload=payload, headers=headers, lifo=lifo,
-        run_at=at and datetime.fromisoformat(at), priority=priority, **row,
-    )  # fmt: skip
+    if is_queue(topic := row.pop("topic")):
+        at, priority, lifo = headers.pop(RUN_AT, None), headers.pop(PRIORITY, "normal"), LIFO in headers
+        headers.pop(LIFO, None)
+        event: Event = Job(
+            queue=topic.removeprefix(QUEUE_PREFIX), id=event_id, payload=payload, headers=headers, lifo=lifo,
+            run_at=at and datetime.fromisoformat(at), priority=priority, **row,
+        )  # fmt: skip
+    else:
+        event = Event(topic=topic, id=event_id, payload=payload, headers=headers, **row)
+    return with_payload(event, payload, data)  # encoding the payload again has lost the marks of unset fields

@@ -16,8 +16,8 @@ from pydantic import BaseModel, ConfigDict, Field, RootModel
 from pydantic.alias_generators import to_camel
 
 from consumer import Consumer, Retry
-from consumer.testing import envelope
-from outbox import Event, EventType, InvalidEvent, Writer, record
+from consumer.testing import Rehearsal, envelope
+from outbox import Event, EventType, InvalidEvent, Job, Writer, record
 from tests.support.generated_values import described, through_event, through_task
 from tests.support.waiting import eventually
 
@@ -217,6 +217,19 @@ def test_dictionary_that_would_leak_or_change_is_refused(payload, field):
         through_event(Address if "city" in payload else Patch, payload)
     assert raised.value.field == field
     assert "secret" not in str(raised.value)
+
+
+@pytest.mark.parametrize("destination", [PATCHED, lambda patch: Job(queue="crm", type="patch", payload=patch)])
+def test_unset_fields_survive_a_rehearsed_handler_that_passes_them_on(destination):
+    app = Consumer("app", topics=["people"])
+
+    @app.on(PATCHED)
+    def forward(event, session):
+        record(session, destination(event.payload))
+
+    sessions = sqlalchemy.orm.sessionmaker(sqlalchemy.create_engine("sqlite://"))
+    [forwarded] = Rehearsal(app, sessions).deliver(PATCHED(NAME)).recorded
+    assert recipe(envelope(forwarded, Patch).payload) == {"fullName": "Ann"}
 
 
 @pytest.mark.long
