@@ -141,7 +141,12 @@ class _Comparison:
         comparison = self
         if not self.is_in_model and is_pydantic(kind):
             comparison = _Comparison(self.is_event, is_in_model=True)
-        comparison._compare_members(members, ".{}")
+        try:
+            comparison._compare_members(members, ".{}")
+        except _Difference as difference:
+            if is_model(kind) and difference.path[1:] in kind.__pydantic_fields__.keys() - set_fields(given):
+                difference.rule += ". The value is a default, which pydantic converts only with validate_default=True"
+            raise
         if is_model(kind):
             if given.model_extra or received.model_extra:
                 comparison.compare(given.model_extra or {}, received.model_extra or {}, is_untyped=True)

@@ -184,6 +184,21 @@ def test_excluded_field_and_private_attribute_are_not_compared(send, root):
 
 
 @BOTH_WAYS
+def test_error_about_an_unconverted_default_names_its_remedy(send, root):
+    class Paint(BaseModel, use_enum_values=True):
+        color: Color = Color.RED
+
+    class ValidatedPaint(Paint, validate_default=True):
+        color: Color = Color.RED
+
+    with pytest.raises(InvalidEvent, match="validate_default=True"):
+        send(Paint, Paint())
+    with pytest.raises(InvalidEvent, match=r"exact type$"):
+        send(Paint, Paint.model_construct(color=Color.RED))
+    assert send(ValidatedPaint, ValidatedPaint()) == ValidatedPaint()
+
+
+@BOTH_WAYS
 @pytest.mark.filterwarnings("error")
 def test_deprecated_field_causes_no_warning(send, root):
     class Account(BaseModel):
