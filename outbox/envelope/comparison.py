@@ -118,11 +118,16 @@ class _Comparison:
         if len(given) != len(received):
             raise _changed(given, received)
         counterparts = {member: member for member in received}
-        unmatched = list(received - given)
-        for member in given:
-            if member in counterparts:
-                self._compare_members([("...", member, counterparts[member], is_untyped)], "[{}]")
-            elif not any(self._matches(member, other, is_untyped) for other in unmatched):
+        self._compare_members(
+            (("...", member, counterparts[member], is_untyped) for member in given if member in counterparts), "[{}]"
+        )
+        # Sorting usually pairs the members that are not equal, such as UUIDs and their text. The search is quadratic.
+        sent = sorted(given - received, key=str)
+        unmatched = sorted(received - given, key=str)
+        if self._matches(sent, unmatched, is_untyped):
+            return
+        for member in sent:
+            if not any(self._matches(member, other, is_untyped) for other in unmatched):
                 raise _Difference("would arrive with different members; annotate it with their exact type")
 
     def _compare_record(self, given: Any, received: Any, fields: list[_Field]) -> None:

@@ -11,6 +11,7 @@ from decimal import Decimal
 from ipaddress import IPv4Address
 from pathlib import Path
 from typing import Annotated, Any, Generic, NamedTuple, NewType, TypedDict, TypeVar
+from unittest.mock import Mock
 
 import msgspec
 import pydantic
@@ -18,6 +19,7 @@ import pytest
 from pydantic import BaseModel, Field
 
 from outbox import Event, EventType, InvalidEvent
+from outbox.envelope import comparison
 from tests.support.generated_values import (
     Color,
     Credit,
@@ -158,6 +160,14 @@ def test_other_decodable_payload_arrives(value):
 def test_raw_json_arrives():
     cls = msgspec.defstruct("Forwarded", [("body", msgspec.Raw)])
     assert through_event(cls, cls(msgspec.Raw(b'{"a":1}'))) == cls(msgspec.Raw(b'{"a":1}'))
+
+
+def test_untyped_set_is_compared_in_linear_time(monkeypatch):
+    cls = msgspec.defstruct("Selected", [("ids", set)])
+    ids = {uuid.UUID(int=n) for n in range(100)}
+    monkeypatch.setattr(comparison, "to_json", to_json := Mock(wraps=comparison.to_json))
+    assert through_event(cls, cls(ids)) == cls(set(map(str, ids)))
+    assert to_json.call_count == len(ids)
 
 
 class Login(BaseModel):
