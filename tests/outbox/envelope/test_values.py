@@ -11,6 +11,7 @@ from decimal import Decimal
 from ipaddress import IPv4Address
 from pathlib import Path
 from typing import Annotated, Any, Generic, NamedTuple, NewType, TypedDict, TypeVar
+from unittest.mock import Mock
 
 import msgspec
 import pydantic
@@ -18,6 +19,7 @@ import pytest
 from pydantic import BaseModel, Field
 
 from outbox import Event, EventType, InvalidEvent
+from outbox.envelope import comparison
 from tests.support.generated_values import (
     Color,
     Credit,
@@ -160,6 +162,14 @@ def test_raw_json_arrives():
     assert through_event(cls, cls(msgspec.Raw(b'{"a":1}'))) == cls(msgspec.Raw(b'{"a":1}'))
 
 
+def test_untyped_set_is_compared_in_linear_time(monkeypatch):
+    cls = msgspec.defstruct("Selected", [("ids", set)])
+    ids = {uuid.UUID(int=n) for n in range(100)}
+    monkeypatch.setattr(comparison, "to_json", to_json := Mock(wraps=comparison.to_json))
+    assert through_event(cls, cls(ids)) == cls(set(map(str, ids)))
+    assert to_json.call_count == len(ids)
+
+
 class Login(BaseModel):
     name: str
     password: pydantic.SecretStr | None = Field(default=None, exclude=True)
@@ -181,6 +191,21 @@ def test_excluded_field_and_private_attribute_are_not_compared(send, root):
     login._visits = 3
     assert send(Login, login) == Login(name="ann")
     assert send(Stamped, Stamped(1)) == Stamped(1)
+
+
+@BOTH_WAYS
+def test_error_about_an_unconverted_default_names_its_remedy(send, root):
+    class Paint(BaseModel, use_enum_values=True):
+        color: Color = Color.RED
+
+    class ValidatedPaint(Paint, validate_default=True):
+        color: Color = Color.RED
+
+    with pytest.raises(InvalidEvent, match="validate_default=True"):
+        send(Paint, Paint())
+    with pytest.raises(InvalidEvent, match=r"exact type$"):
+        send(Paint, Paint.model_construct(color=Color.RED))
+    assert send(ValidatedPaint, ValidatedPaint()) == ValidatedPaint()
 
 
 @BOTH_WAYS
