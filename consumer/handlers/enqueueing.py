@@ -23,7 +23,7 @@ from outbox.envelope.validation import check_run_at, check_text, key_text
 from outbox.errors import InvalidEvent, SchemaError, SettingsError
 from outbox.postgres import drivers
 from outbox.postgres.discarded import flask_in_request, has_unflushed_changes
-from outbox.postgres.sqlalchemy_endings import open_connections
+from outbox.postgres.session_connections import open_connections
 from outbox.settings.application import configured_schema
 from outbox.writer import JobWriter
 

@@ -21,7 +21,8 @@ from sqlalchemy.orm import Session, SessionTransaction
 
 from outbox.postgres import drivers
 from outbox.postgres.discarded import flask_in_request, has_unflushed_changes, writes_of
-from outbox.postgres.sqlalchemy_endings import before_close, open_connections
+from outbox.postgres.session_connections import listen, open_connections
+from outbox.postgres.sqlalchemy_endings import before_close
 
 #: The attribute of ``flask.g`` with the Sessions that have held a call.
 _SESSIONS = "_consumer_sessions_with_calls"
@@ -94,8 +95,8 @@ class _HeldCalls:
             call.context.run(call.commit_alone)
 
     def _follow(self, connection: Connection) -> None:
-        event.listen(connection, "before_cursor_execute", self._on_statement)
-        event.listen(connection, "rollback", self._note_writes)
+        listen(connection, "before_cursor_execute", self._on_statement)
+        listen(connection, "rollback", self._note_writes)
 
     def _on_statement(self, _connection: Connection, _cursor: object, statement: str, *_: Any) -> None:
         if not statement.lstrip().upper().startswith("SELECT"):

@@ -19,7 +19,7 @@ from sqlalchemy import Connection, Engine, NullPool, Pool, PoolProxiedConnection
 from sqlalchemy.orm import Session
 
 from outbox.posix import register_at_fork
-from outbox.postgres import drivers
+from outbox.postgres import drivers, session_connections
 
 #: Extra connections per process, so that a burst of callers cannot exhaust ``max_connections``.
 _EXTRA_CONNECTIONS = 2
@@ -74,9 +74,8 @@ def _commit_separately(bind: Engine | Connection, options: dict[str, Any], write
 def _schema_options(caller: Session, bind: Engine | Connection) -> dict[str, Any]:
     """Return the caller's ``schema_translate_map``. Its ``connection()`` could wait, and fails in a commit's hooks."""
     options = getattr(caller, "execution_options", {})  # since SQLAlchemy 2.1
-    transaction = caller.get_transaction()
-    if transaction and bind in transaction._connections:
-        options = transaction._connections[bind][0].get_execution_options()
+    if entry := session_connections.entries(caller).get(bind):
+        options = entry[0].get_execution_options()
     return {name: value for name, value in options.items() if name == "schema_translate_map"}
 
 

@@ -7,6 +7,7 @@
 - `drivers`: Access to the caller's transaction.
 - `discarded`: The error for events that follow the last commit of a Session or Connection.
 - `sqlalchemy_endings`: The commits and closes that SQLAlchemy does not report.
+- `session_connections`: The connections of a Session's transaction.
 - `split_sessions`: The refusal of a Session whose event and rows are in different databases.
 - `search_path`: The refusal of a search path that makes the tables' schema ambiguous.
 - `schema`: The migration runner and revision checks.

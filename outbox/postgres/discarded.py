@@ -14,7 +14,7 @@ from contextlib import suppress
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from outbox.errors import NoTransaction
-from outbox.postgres import drivers
+from outbox.postgres import drivers, session_connections
 from outbox.postgres import sqlalchemy_endings as endings
 
 if TYPE_CHECKING:
@@ -138,9 +138,10 @@ class _Guard:
         others = set()
         if not drivers.is_sqlalchemy_connection(owner):
             session: Any = owner
-            if has_unflushed_changes(session) or not endings.ends_transaction(session, connection):
+            entry = session_connections.entries(session).get(connection)
+            if entry is None or not session_connections.ends_transaction(entry) or has_unflushed_changes(session):
                 return False
-            others = endings.open_connections(session) - {connection}
+            others = session_connections.open_connections(session) - {connection}
         with suppress(Exception):  # the transaction has failed, in any driver, or a task's call has committed by itself
             drivers.connection_of(connection, "record")
             writes = writes_of(connection)

@@ -4,8 +4,8 @@ The decision is made just before the first of them commits, when every hook and 
 knows of writes in text SQL or in functions, and of those before the event, so it is asked. If it cannot answer, the
 Session's flushed objects and the statements since the event decide. A Session with one connection is never checked.
 
-SQLAlchemy has no public list of a transaction's connections. Its Session events cannot be used either, because `record`
-may run inside one: ``before_commit`` has then fired already, and its listeners cannot be changed.
+Session events cannot be used, because `record` may run inside one: ``before_commit`` has then fired already, and its
+listeners cannot be changed.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING, Any, Final
 import psycopg
 
 from outbox.errors import SettingsError
-from outbox.postgres import drivers
+from outbox.postgres import drivers, session_connections
 
 if TYPE_CHECKING:
     from sqlalchemy import Connection
@@ -48,27 +48,23 @@ def flush_and_guard(session: Session, connection: Connection, type: str) -> None
     Raises:
         SettingsError: The Session has already saved objects on another connection.
     """
-    transaction: Any = session.get_transaction()
-    if session.twophase or transaction is None or not drivers.is_postgresql(connection):
+    if session.twophase or not session.in_transaction() or not drivers.is_postgresql(connection):
         drivers.flush(session)
         return
-    if not isinstance(transaction._connections, _Guard):
-        transaction._connections = _Guard(session, connection, type)
-    guard = transaction._connections
+    guard = session_connections.entries(session)
+    if not isinstance(guard, _Guard):
+        guard = _Guard(session, connection, type)
+        session_connections.replace_entries(session, guard)
     drivers.flush(session)
     if other := guard.find_writer(suspected_only=True):
         raise guard.error(other)
 
 
 class _Guard(dict[Any, Any]):
-    """Replaces a transaction's map of connections, so that it sees new ones and ends with the transaction.
-
-    A value has the connection, its transaction, whether the Session commits that, and whether it closes the connection.
-    """
+    """Replaces `session_connections.entries`, so that it sees new connections and ends with the transaction."""
 
     def __init__(self, session: Session, connection: Connection, type: str) -> None:
-        transaction: Any = session.get_transaction()
-        super().__init__(transaction._connections)
+        super().__init__(session_connections.entries(session))
         self._connection = connection
         self._type = type
         self._is_checked = False
@@ -78,7 +74,7 @@ class _Guard(dict[Any, Any]):
             self._listen(connection)
             for other in others:
                 self._listen(other)
-            engines = _flushed_engines(session)
+            engines = session_connections.flushed_engines(session)
             self.suspected.update(other for other in others if other.engine in engines)
 
     def __setitem__(self, bind: Any, entry: Any) -> None:
@@ -91,12 +87,9 @@ class _Guard(dict[Any, Any]):
         return {entry[0] for entry in self.values() if entry[0] is not self._connection}
 
     def _listen(self, connection: Connection) -> None:
-        """In SQLAlchemy 2.0.30, ``event.listen`` rejects the connections of ``engine.execution_options()``."""
-        from sqlalchemy.event.registry import _EventKey
-
         if connection not in _guards:
-            _EventKey(connection, "commit", _before_commit, connection).listen()
-            _EventKey(connection, "after_cursor_execute", _after_execute, connection).listen()
+            session_connections.listen(connection, "commit", _before_commit)
+            session_connections.listen(connection, "after_cursor_execute", _after_execute)
         _guards[connection] = weakref.ref(self)
 
     def find_writer(self, *, suspected_only: bool = False) -> Connection | None:
@@ -114,8 +107,7 @@ class _Guard(dict[Any, Any]):
         return None
 
     def before_commit(self, connection: Connection) -> None:
-        _, transaction, is_committed_by_session, _ = self[connection]
-        if self._is_checked or not is_committed_by_session or transaction is not connection.get_transaction():
+        if self._is_checked or not session_connections.ends_transaction(self[connection]):
             return
         self._is_checked = True
         try:
@@ -159,20 +151,6 @@ def _after_execute(connection: Connection, cursor: Any, _sql: str, _values: Any,
     guard = _guard_of(connection)
     if guard and context and context.is_crud:
         guard.suspected.add(connection)
-
-
-def _flushed_engines(session: Session) -> set[Any]:
-    """Return the engines of the objects that the transaction has saved or deleted, and that are still in use."""
-    mappers: set[Any] = set()
-    transaction: Any = session.get_nested_transaction() or session.get_transaction()
-    while transaction is not None:
-        mappers.update(state.mapper for state in (*transaction._new, *transaction._dirty, *transaction._deleted))
-        transaction = transaction.parent
-    engines = set()
-    for mapper in mappers:
-        with suppress(Exception):  # a subclass may need more than the mapper, as for sharding
-            engines.add(session.get_bind(mapper).engine)
-    return engines
 
 
 def _is_lent(connection: Connection) -> bool:

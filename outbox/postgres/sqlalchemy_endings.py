@@ -38,21 +38,6 @@ def is_caller_failing() -> bool:
     return sys.exception() is not None or _is_async_caller_failing.get()
 
 
-def open_connections(session: Session) -> set[Connection]:
-    """Return the connections of the Session's transaction. ``Session.connection`` would open those not in use."""
-    entries = getattr(session.get_transaction(), "_connections", {})
-    return {entry[0] for entry in entries.values()}
-
-
-def ends_transaction(session: Session, connection: Connection) -> bool:
-    """Return whether closing the Session ends the transaction of one of its connections, which it may have joined."""
-    entry = getattr(session.get_transaction(), "_connections", {}).get(connection)
-    if entry is None:
-        return False
-    _, transaction, is_in_control, _ = entry
-    return bool(is_in_control) and transaction is connection.get_transaction()
-
-
 def before_close(owner: Session | Connection) -> dict[str, Callable[[Any], None]]:
     """Return the functions, by name, that ``owner.close()`` first calls with `owner`. It closes even if one raises."""
     close = vars(owner).setdefault("close", _Close(owner))

@@ -179,6 +179,13 @@ def test_call_commits_in_the_transaction_of_the_write(shop, db):
     assert db.execute("SELECT outbox.xmin = orders.xmin FROM outbox, orders").fetchall() == [(True,)]
 
 
+def test_call_is_held_on_a_variant_of_an_engine(database_url, db):
+    shop = Shop(database_url, db, has_extension=False)
+    engine = sa.create_engine(dialect(database_url), poolclass=sa.NullPool)
+    shop.session.configure(bind=engine.execution_options(schema_translate_map={None: "public"}))
+    assert (shop.request("read delay change commit"), shop.calls()) == (200, [1])
+
+
 def test_lost_connection_of_a_reading_request_keeps_the_call(shop):
     assert shop.request("read delay disconnect") == 200
     assert shop.calls() == [1]

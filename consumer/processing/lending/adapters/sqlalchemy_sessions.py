@@ -30,7 +30,7 @@ from consumer.processing.lending.snapshots import Snapshot, is_container
 from outbox.errors import HandlerMisuse
 from outbox.loggers import Logger
 from outbox.postgres.discarded import has_unflushed_changes, writes_of
-from outbox.postgres.sqlalchemy_endings import open_connections
+from outbox.postgres.session_connections import open_connections
 
 _log = Logger("consumer.process")
 
