@@ -10,7 +10,6 @@ from datetime import datetime, timedelta
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
-from psycopg.pq import TransactionStatus
 from sqlalchemy import Connection
 from sqlalchemy.orm import Session, SessionTransactionOrigin, scoped_session
 from sqlalchemy.util import ThreadLocalRegistry
@@ -205,14 +204,7 @@ def _may_write_in_request(session: Session) -> bool:
     bind = drivers.session_bind(session, "delay")
     if isinstance(bind, Connection) or separate_commit.is_lent(bind):  # a test's or a handler's transaction
         return False
-    return not any(map(_has_failed, open_connections(session)))
-
-
-def _has_failed(connection: Connection) -> bool:
-    if connection.invalidated:
-        return True
-    info = getattr(connection.connection.driver_connection, "info", None)
-    return getattr(info, "transaction_status", None) == TransactionStatus.INERROR
+    return not any(map(drivers.has_failed, open_connections(session)))
 
 
 def _awaits_commit(session: Session) -> bool:

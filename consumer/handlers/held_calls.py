@@ -2,7 +2,7 @@
 
 A held call is in memory only, and has one of three ends:
 
-* Its Session commits: the call is recorded in that transaction.
+* Its Session commits: the call is recorded in that transaction, unless that is read-only or has failed.
 * A transaction of its Session has written, and ends without a commit: the call is dropped.
 * The request ends, and neither has happened: the call is committed alone.
 """
@@ -11,9 +11,10 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Callable
+from contextlib import suppress
 from contextvars import Context, copy_context
 from typing import Any, NamedTuple
-from weakref import WeakKeyDictionary
+from weakref import WeakKeyDictionary, WeakSet
 
 from sqlalchemy import Connection, event
 from sqlalchemy.exc import SQLAlchemyError
@@ -21,11 +22,13 @@ from sqlalchemy.orm import Session, SessionTransaction
 
 from outbox.postgres import drivers
 from outbox.postgres.discarded import flask_in_request, has_unflushed_changes, writes_of
-from outbox.postgres.session_connections import listen, open_connections
+from outbox.postgres.session_connections import flushed_engines, listen, open_connections
 from outbox.postgres.sqlalchemy_endings import before_close
 
 #: The attribute of ``flask.g`` with the Sessions that have held a call.
 _SESSIONS = "_consumer_sessions_with_calls"
+_READS = "SELECT", "SET", "SHOW"
+_IS_READ_ONLY = "SELECT pg_catalog.current_setting('transaction_read_only') = 'on'"
 
 _by_session: WeakKeyDictionary[Session, _HeldCalls] = WeakKeyDictionary()
 
@@ -69,41 +72,60 @@ def _end_request(_app: object, **_: object) -> None:
         _by_session[session].commit_unless_written(session)
 
 
+def _can_record(session: Session) -> bool:
+    connection = drivers.connection_of(session, "delay", autocommit=True)
+    if drivers.has_failed(connection):
+        return False
+    return not (drivers.is_postgresql(connection) and connection.exec_driver_sql(_IS_READ_ONLY).scalar())
+
+
 class _HeldCalls:
     """The calls of one Session, and the listeners that follow its transactions. It does not refer to the Session."""
 
     def __init__(self, session: Session) -> None:
         self.calls: deque[_Call] = deque()
         self._has_written = False
-        self._has_only_selected = True
-        event.listen(session, "before_commit", join_transaction)
+        #: The connections that have executed more than `_READS`. They count as written if the server cannot tell.
+        self._suspected: WeakSet[Connection] = WeakSet()
+        event.listen(session, "before_commit", self._before_commit)
         event.listen(session, "after_transaction_create", self._on_transaction_create)
         event.listen(session, "after_transaction_end", self._on_transaction_end)
         event.listen(session, "after_begin", lambda _session, _transaction, connection: self._follow(connection))
         event.listen(session, "after_rollback", self._note_changes)
         before_close(session)[__name__] = self._note_changes
+        flushed = flushed_engines(session)
         for connection in open_connections(session):
             self._follow(connection)
+            if connection.engine in flushed:
+                self._suspected.add(connection)
 
     def commit_unless_written(self, session: Session) -> None:
         """If the Session has written, the calls keep waiting, because a teardown function may still commit it."""
-        self._note_changes(session)
-        for connection in open_connections(session):
-            self._note_writes(connection)
+        self._note_all(session)
         while self.calls and not self._has_written:
             call = self.calls.popleft()
             call.context.run(call.commit_alone)
+
+    def _before_commit(self, session: Session) -> None:
+        """A transaction that has only read may be unable to take the calls, which then keep waiting."""
+        self._note_changes(session)
+        if self.calls and not self._has_written and not _can_record(session):
+            self._note_all(session)
+            if not self._has_written:
+                return
+        join_transaction(session)
 
     def _follow(self, connection: Connection) -> None:
         listen(connection, "before_cursor_execute", self._on_statement)
         listen(connection, "rollback", self._note_writes)
 
-    def _on_statement(self, _connection: Connection, _cursor: object, statement: str, *_: Any) -> None:
-        if not statement.lstrip().upper().startswith("SELECT"):
-            self._has_only_selected = False
+    def _on_statement(self, connection: Connection, _cursor: object, statement: str, *_: Any) -> None:
+        if not statement.lstrip().upper().startswith(_READS):
+            self._suspected.add(connection)
 
-    def _on_transaction_create(self, _session: Session, transaction: SessionTransaction) -> None:
-        if transaction.parent:  # a flush or a savepoint, whose failure would leave no trace on the server
+    def _on_transaction_create(self, session: Session, transaction: SessionTransaction) -> None:
+        """The failure of a savepoint or a flush would leave no trace on the server."""
+        if transaction.nested or (transaction.parent and has_unflushed_changes(session)):
             self._has_written = True
 
     def _on_transaction_end(self, _session: Session, transaction: SessionTransaction) -> None:
@@ -112,7 +134,12 @@ class _HeldCalls:
         if self._has_written:
             self.calls.clear()
         self._has_written = False
-        self._has_only_selected = True
+        self._suspected.clear()
+
+    def _note_all(self, session: Session) -> None:
+        self._note_changes(session)
+        for connection in open_connections(session):
+            self._note_writes(connection)
 
     def _note_changes(self, session: Session) -> None:
         if self.calls and has_unflushed_changes(session):
@@ -121,7 +148,7 @@ class _HeldCalls:
     def _note_writes(self, connection: Connection) -> None:
         if self._has_written or not self.calls:
             return
-        try:
-            self._has_written = any(writes_of(connection))
-        except SQLAlchemyError:  # the transaction has failed, and has released the locks that would tell
-            self._has_written = not self._has_only_selected
+        self._has_written = connection in self._suspected
+        if drivers.is_postgresql(connection):
+            with suppress(SQLAlchemyError):  # the transaction has failed, and has released the locks that would tell
+                self._has_written = any(writes_of(connection))

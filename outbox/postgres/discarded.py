@@ -24,12 +24,13 @@ if TYPE_CHECKING:
     from sqlalchemy.orm import Session
 
 _FIRST_ERROR_STATUS = 400
-#: Whether the transaction has written to our tables, and whether to others. A row lock or a sequence does not count.
+#: Whether the transaction has written to our tables, and whether to others. A row lock, a sequence or a temporary
+#: table does not count.
 _WRITES = """
     SELECT bool_or(is_ours), bool_or(NOT is_ours)
     FROM pg_catalog.pg_locks JOIN pg_catalog.pg_class ON oid = relation,
         LATERAL (SELECT starts_with(relname, 'outbox') OR relname = 'consumer_unique_calls' AS is_ours) AS named
-    WHERE pid = pg_backend_pid() AND mode = 'RowExclusiveLock' AND relkind IN ('r', 'p', 'f')
+    WHERE pid = pg_backend_pid() AND mode = 'RowExclusiveLock' AND relkind IN ('r', 'p', 'f') AND relpersistence <> 't'
 """
 #: Assigns an ID to the transaction, as a write would.
 TRANSACTION_ID = "SELECT pg_current_xact_id()::text"

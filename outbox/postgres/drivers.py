@@ -157,11 +157,20 @@ def session_bind(session: Session | scoped_session[Any], function: str) -> Any:
 def has_written(connection: Connection) -> bool:
     """Return whether the open transaction has written or locked a row, and has not failed."""
     if connection.dialect.name == "postgresql":
-        info = getattr(connection.connection.driver_connection, "info", None)
-        if getattr(info, "transaction_status", None) == TransactionStatus.INERROR:
+        if _is_aborted(connection):
             return False
         return bool(connection.exec_driver_sql("SELECT pg_current_xact_id_if_assigned() IS NOT NULL").scalar())
     return bool(getattr(connection.connection.driver_connection, "in_transaction", True))  # sqlite3 begins at a write
+
+
+def has_failed(connection: Connection) -> bool:
+    """Return whether the open transaction can only be rolled back."""
+    return connection.invalidated or _is_aborted(connection)
+
+
+def _is_aborted(connection: Connection) -> bool:
+    info = getattr(connection.connection.driver_connection, "info", None)
+    return getattr(info, "transaction_status", None) == TransactionStatus.INERROR
 
 
 def _unwrap_django(django: Any) -> Any:

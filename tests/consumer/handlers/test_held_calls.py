@@ -1,5 +1,6 @@
 """A call of `delay` before a Flask request's first write shares the fate of the request's writes."""
 
+import sqlite3
 from contextlib import nullcontext, suppress
 
 import flask
@@ -35,13 +36,14 @@ def shared_tables():
 class Shop:
     """A site with one order and one task. A request performs steps, which are this class's methods."""
 
-    def __init__(self, url, connection, has_extension=True):
+    def __init__(self, url, connection, has_extension=True, app=None):
         self._connection = connection
         connection.execute("INSERT INTO orders VALUES (1, 'paid')")
-        self.app = flask.Flask("shop")
+        self.app = app or flask.Flask("shop")
         if has_extension:
             self.app.config["SQLALCHEMY_DATABASE_URI"] = dialect(url)
             database = flask_sqlalchemy.SQLAlchemy(self.app, engine_options={"poolclass": sa.NullPool})
+            self.database = database
             self.session = database.session
         else:
             database = self.session = scoped_session(
@@ -78,6 +80,15 @@ class Shop:
 
     def change(self):
         self.read().state = "cancelled"
+
+    def restate(self):
+        self.read().state = "paid"
+
+    def read_only(self):
+        self.session.execute(sa.text("SET TRANSACTION READ ONLY"))
+
+    def scratch(self):
+        self.session.execute(sa.text("CREATE TEMPORARY TABLE report (id int); INSERT INTO report VALUES (1)"))
 
     def spoil(self):
         self.read().state = "refused"
@@ -141,6 +152,11 @@ CASES = [
     ("read delay rollback", 200, [1]),
     ("delay read abort", 409, [0]),
     ("delay bad_read! rollback", 200, [0]),
+    ("delay bad_read! commit", 200, [0]),
+    ("delay read_only bad_read!", 200, [0]),
+    ("read_only delay read commit", 200, [1]),
+    ("delay restate flush", 200, [0]),
+    ("delay scratch", 200, [0]),
     ("change commit read delay", 200, [3]),
     ("delay commit update rollback", 200, [0]),
     ("update rollback delay", 200, [2]),
@@ -177,6 +193,56 @@ def test_call_shares_the_fate_of_the_requests_writes(database_url, db, mode, ste
 def test_call_commits_in_the_transaction_of_the_write(shop, db):
     shop.request("delay change commit")
     assert db.execute("SELECT outbox.xmin = orders.xmin FROM outbox, orders").fetchall() == [(True,)]
+
+
+def test_commit_after_a_failed_write_records_no_call(shop):
+    assert (shop.request("delay bad_update! commit"), shop.calls()) == (500, [])
+
+
+class SilentDriver(sqlite3.Connection):
+    """Like MySQL's drivers, it does not tell whether its transaction has written."""
+
+    @property
+    def in_transaction(self):
+        raise AttributeError
+
+
+@pytest.mark.parametrize("kind", ["postgresql", "other"])
+@pytest.mark.parametrize(
+    ("steps", "status", "calls"),
+    [
+        ("find delay", 200, [1]),
+        ("delay find", 200, [0]),
+        ("find delay change commit", 200, [1]),
+        ("delay purge abort", 409, []),
+        ("visit flush delay abort", 409, []),
+        ("delay visit commit", 500, []),
+    ],
+)
+def test_call_follows_the_writes_to_a_second_database(database_url, db, kind, steps, status, calls):
+    app = flask.Flask("shop")
+    second = {"url": "sqlite://", "connect_args": {"factory": SilentDriver}}
+    if kind == "postgresql":
+        second = {"url": dialect(database_url), "poolclass": sa.NullPool}
+    app.config["SQLALCHEMY_BINDS"] = {"second": second}
+    shop = Shop(database_url, db, app=app)
+
+    class Visit(shop.database.Model):
+        __bind_key__ = "second"
+        id = sa.Column(sa.Integer, primary_key=True)
+
+    with app.app_context():
+        shop.database.create_all("second")
+    visit = Visit()
+    shop.find = lambda: shop.session.get(Visit, 1)
+    shop.visit = lambda: shop.session.add(visit)
+    shop.purge = lambda: shop.session.execute(sa.delete(Visit))
+    try:
+        assert (shop.request(steps), shop.calls()) == (status, calls)
+    finally:
+        with app.app_context():
+            shop.database.drop_all("second")
+            shop.database.engines["second"].dispose()
 
 
 def test_call_is_held_on_a_variant_of_an_engine(database_url, db):
