@@ -396,3 +396,24 @@ def insert_key(schema: str | None) -> str:
     if schema is None:
         statement = statement.replace("%(name)s", search_path.guarded("%(name)s"))
     return qualify(schema or "public", statement)
+
+
+def has_keys(connection: Connection, schema: str) -> bool:
+    """Return whether `schema` has a readable ledger with keys of `consumer.first_time`. Reads one row per name."""
+    is_readable = """
+        SELECT FROM pg_catalog.pg_attribute JOIN pg_catalog.pg_class c ON c.oid = attrelid
+            JOIN pg_catalog.pg_namespace n ON n.oid = relnamespace
+        WHERE nspname = %s AND relname = 'processed_messages' AND attname = 'consumer' AND relkind = 'p'
+            AND has_schema_privilege(n.oid, 'USAGE') AND has_table_privilege(c.oid, 'SELECT')
+    """
+    if connection.execute(is_readable, [schema]).fetchone() is None:
+        return False
+    statement = """
+        WITH RECURSIVE names (name) AS (
+            SELECT min(consumer) FROM {processed_messages}
+            UNION ALL
+            SELECT (SELECT min(consumer) FROM {processed_messages} WHERE consumer > name) FROM names WHERE name <> ''
+        )
+        SELECT FROM names WHERE starts_with(name, 'once:') LIMIT 1
+    """
+    return connection.execute(qualify(schema, statement)).fetchone() is not None

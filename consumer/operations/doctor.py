@@ -11,6 +11,7 @@ from consumer.ledger import Connection, Ledger, Operations, RetentionHolder
 from consumer.ledger.operator.gap_reports import summarize_gap
 from consumer.ledger.operator.inspection import pauses, summarize_failures
 from consumer.ledger.outboxes import KnownOutbox
+from consumer.ledger.processed import has_keys
 from consumer.ledger.roles import CONSUMING, DEAD_LETTERS, MAINTENANCE, ROLES
 from consumer.ledger.session import current_schema
 from consumer.operations.checkpoint_checks import check_checkpoints
@@ -97,6 +98,7 @@ def examine(
                 findings = tables(connection, "consumer", settings.schema_name, CONSUMING, MAINTENANCE)
                 if has_tables := examination.add(findings):
                     examination.add(_ledger(connection, consumer, settings))
+                    examination.add(_keys(connection, settings.schema_name))
     # The check of copies would run a lifespan, and a starting worker does it anyway.
     if has_tables and consumer.copies and not (hosted or consumer.lifespan_function):
         examination.add(_copies(consumer, settings))
@@ -163,6 +165,17 @@ def _search_path(connection: Connection, settings: ConsumerSettings, target: obj
         with suppress(Exception):  # it may need the lifespan, which only a worker runs
             finding = search_path_finding(_application_schema(target), "consumer", is_schema_set=False)
     yield finding
+
+
+def _keys(connection: Connection, schema: str) -> Iterator[Finding]:
+    """The keys in ``public`` may also be another service's, so they cannot be used or refused automatically."""
+    if schema != "public" and has_keys(connection, "public") and not has_keys(connection, schema):
+        yield warning(
+            "first-time-keys",
+            f"first_time uses schema {schema!r}, which has no keys, and counts the keys in 'public' as new",
+            'If this application stored those keys, pass schema="public" to first_time, or it will repeat their work. '
+            "If they belong to another service or environment, nothing needs to be done.",
+        )
 
 
 def _application_schema(target: object) -> str | None:

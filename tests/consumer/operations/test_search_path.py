@@ -17,7 +17,7 @@ from typer.testing import Result
 
 import consumer.cli
 import outbox.cli
-from consumer import Consumer
+from consumer import Consumer, first_time
 from consumer.operations.doctor import examine
 from consumer.operations.startup import examine_all
 from consumer.settings import ConsumerSettings
@@ -216,3 +216,20 @@ def test_the_documented_remedy_separates_environments(
 
     assert outbox_run(app) == {"applied": 2}
     assert sent == [2, 3]
+
+
+@pytest.mark.usefixtures("site")
+def test_doctor_reports_keys_that_first_time_no_longer_reads(database_url: str, monkeypatch: pytest.MonkeyPatch):
+    def is_reported() -> bool:
+        return "first-time-keys" in [finding.code for finding in examine(billing(None), ConsumerSettings())]
+
+    monkeypatch.setenv("CONSUMER_SCHEMA", "staging")
+    assert run("consumer migrate").exit_code == 0
+    execute(database_url, "INSERT INTO processed_messages (consumer, event_id) VALUES ('billing', gen_random_uuid())")
+    assert not is_reported()
+    with psycopg.connect(database_url) as connection:
+        assert first_time(connection, "payments", 1, schema="public")
+    assert is_reported()
+    with psycopg.connect(database_url) as connection:
+        assert first_time(connection, "payments", 2)
+    assert not is_reported()
