@@ -14,7 +14,7 @@ from contextlib import suppress
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from outbox.errors import NoTransaction
-from outbox.postgres import drivers
+from outbox.postgres import drivers, session_connections
 from outbox.postgres import sqlalchemy_endings as endings
 
 if TYPE_CHECKING:
@@ -24,12 +24,13 @@ if TYPE_CHECKING:
     from sqlalchemy.orm import Session
 
 _FIRST_ERROR_STATUS = 400
-#: Whether the transaction has written to our tables, and whether to others. A row lock or a sequence does not count.
+#: Whether the transaction has written to our tables, and whether to others. A row lock, a sequence or a temporary
+#: table does not count.
 _WRITES = """
     SELECT bool_or(is_ours), bool_or(NOT is_ours)
     FROM pg_catalog.pg_locks JOIN pg_catalog.pg_class ON oid = relation,
         LATERAL (SELECT starts_with(relname, 'outbox') OR relname = 'consumer_unique_calls' AS is_ours) AS named
-    WHERE pid = pg_backend_pid() AND mode = 'RowExclusiveLock' AND relkind IN ('r', 'p', 'f')
+    WHERE pid = pg_backend_pid() AND mode = 'RowExclusiveLock' AND relkind IN ('r', 'p', 'f') AND relpersistence <> 't'
 """
 #: Assigns an ID to the transaction, as a write would.
 TRANSACTION_ID = "SELECT pg_current_xact_id()::text"
@@ -138,9 +139,10 @@ class _Guard:
         others = set()
         if not drivers.is_sqlalchemy_connection(owner):
             session: Any = owner
-            if has_unflushed_changes(session) or not endings.ends_transaction(session, connection):
+            entry = session_connections.entries(session).get(connection)
+            if entry is None or not session_connections.ends_transaction(entry) or has_unflushed_changes(session):
                 return False
-            others = endings.open_connections(session) - {connection}
+            others = session_connections.open_connections(session) - {connection}
         with suppress(Exception):  # the transaction has failed, in any driver, or a task's call has committed by itself
             drivers.connection_of(connection, "record")
             writes = writes_of(connection)
