@@ -95,7 +95,7 @@ _REPEAT = f"""
            state_digest, type
     FROM {_ROWS}
     ON CONFLICT (consumer, topic, type, key) DO UPDATE
-    SET recorded_at = excluded.recorded_at, stream_id = excluded.stream_id
+    SET recorded_at = excluded.recorded_at, stream_id = excluded.stream_id, state_digest = excluded.state_digest
     WHERE v.event_id = excluded.event_id
 """
 

@@ -108,8 +108,8 @@ class ReuseSummary:
     Attributes:
         count: At most `SUMMARY_ROWS` per consumer.
         keys: The first `SUMMARY_KEYS` of them.
-        is_outdated: Each key's last recorded event has a lower version than the one that set its state. False for a
-            reuse that a worker of 0.8.0 found, where the producer may have sent the same state again.
+        is_outdated: Each key's last recorded event has a lower version than the one that set its state. False if a
+            worker of 0.8.0 found the reuse or applied the version, so the producer may have sent the same state again.
     """
 
     topic: str

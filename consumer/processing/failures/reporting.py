@@ -199,6 +199,8 @@ class Reporter:
             return
         if item.outcome is APPLIED:
             result = "was applied, although it was recorded before"
+        elif item.version == conflict.version:
+            result = "was skipped, because the key already has"
         else:
             result = "was skipped, although it was recorded after"
         _log.warning(

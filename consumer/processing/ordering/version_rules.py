@@ -100,11 +100,13 @@ class VersionRules:
                 latest[entity] = item.offered
             elif _is_late(item, current):
                 pass
-            elif state_digest(item.delivery, current.origin.event_id) == current.state_digest:
-                # The state is confirmed, so a change that was recorded before this item must no longer be forced.
-                repeat = current._replace(origin=current.origin.moved_to(item.origin))
-                latest[entity] = repeat
-                repeated |= dict.fromkeys(item.version_scopes, repeat)
+            elif _repeats(item, current, stored):
+                if current.state_digest is None:  # it may be a change after all
+                    item.conflict = current
+                    reused[entity] = StoredVersion(item.version, item.origin)
+                if current.origin.event_id:
+                    latest[entity] = repeat = _confirmed(current, item)
+                    repeated |= dict.fromkeys(item.version_scopes, repeat)
                 continue
             elif not _is_replaced_counter(item, current):
                 outcomes[item] = _dead_letter_reuse(item, current, "To apply it")
@@ -228,6 +230,20 @@ def _is_late(item: Item, current: StoredVersion) -> bool:
     if item.version >= current.version and current.origin.is_after(item.origin):
         return True
     return not _contradicts(item.version, item.origin, current)
+
+
+def _repeats(item: Item, current: StoredVersion, stored: Mapping[Entity, StoredVersion | None]) -> bool:
+    """Whether an item sends the applied state again. Without a digest, which 0.8.0 omits, type and version decide."""
+    if current.state_digest is not None:
+        return state_digest(item.delivery, current.origin.event_id) == current.state_digest
+    of_type = stored[item.version_scopes[-1]]
+    return of_type is not None and item.version == of_type.version == current.version
+
+
+def _confirmed(current: StoredVersion, repeat: Item) -> StoredVersion:
+    """Return `current` as of an item that repeats it, so that a change from before that item is no longer forced."""
+    digest = state_digest(repeat.delivery, current.origin.event_id)
+    return current._replace(origin=current.origin.moved_to(repeat.origin), state_digest=digest)
 
 
 def _is_replaced_counter(item: Item, current: StoredVersion) -> bool:

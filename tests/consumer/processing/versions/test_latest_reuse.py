@@ -140,6 +140,37 @@ def test_slightest_difference_is_a_change(catalog, pair):
     assert catalog.deliver(*history) == ["applied", "stale", "dead"]
 
 
+@both_scopes
+@both_forms
+def test_state_that_0_8_0_applied_is_reported_when_sent_again(catalog, options, batch):
+    catalog.deploy(options, batch=batch)
+    catalog.deliver(change(2, payload=STATE))
+    catalog.sql("UPDATE entity_versions SET state_digest = NULL")
+    assert catalog.processor.process([change(2, payload=STATE), change(1, key="desk")]) == ["stale", "applied"]
+    assert catalog.reported_keys == ["lamp"]
+    catalog.sql("UPDATE entity_versions SET reused_at = NULL")
+    assert catalog.deliver(change(2, payload=STATE), change(2)) == ["stale", "dead"]
+    assert catalog.reported_keys == []
+
+
+@both_forms
+def test_other_type_or_lower_version_is_a_change_even_without_a_digest(catalog, batch):
+    catalog.deploy(SHARED, batch=batch)
+    catalog.deliver(change(2, payload=STATE))
+    catalog.sql("UPDATE entity_versions SET state_digest = NULL")
+    deletions = [change(2, "deleted", payload=STATE), change(1, "deleted", key="desk")]
+    assert catalog.processor.process(deletions) == ["dead", "applied"]
+    assert catalog.deliver(change(2, "deleted", payload=STATE), change(1, payload=STATE)) == ["dead", "dead"]
+
+
+def test_state_that_0_7_0_applied_is_reported_when_sent_again(catalog):
+    catalog.deploy(PER_TYPE)
+    catalog.deliver(change(2, payload=STATE))
+    catalog.sql("UPDATE entity_versions SET state_digest = NULL, event_version = NULL")
+    assert catalog.deliver(change(2, payload=STATE, clock_error=10)) == ["stale"]
+    assert catalog.reported_keys == ["lamp"]
+
+
 def test_digest_that_an_older_worker_left_behind_matches_nothing(catalog):
     catalog.deploy(PER_TYPE)
     catalog.deliver(change(1, payload=STATE))
