@@ -8,18 +8,31 @@ from __future__ import annotations
 
 import hashlib
 from contextlib import suppress
-from decimal import Decimal
+from decimal import MAX_PREC, Context, Decimal
 
 import msgspec
 
 from outbox.transport import Delivery
 
-_DECODER = msgspec.json.Decoder(float_hook=Decimal)  # amounts may differ by less than a float resolves
+_EXACT = Context(prec=MAX_PREC)
+#: Larger whole numbers keep their exponent, because converting them is slow.
+_MAX_DIGITS = 100
+
+
+def _number(text: str) -> Decimal | int:
+    """Return one form for all spellings of a number. Amounts may differ by less than a float resolves."""
+    number = Decimal(text).normalize(_EXACT)
+    if number.adjusted() < _MAX_DIGITS and number == int(number):
+        return int(number)
+    return number
+
+
+_DECODER = msgspec.json.Decoder(float_hook=_number)
 _ENCODER = msgspec.json.Encoder(order="sorted", decimal_format="number")
 
 
 def state_digest(delivery: Delivery, event_id: str) -> int:
-    """Return a signed 64-bit digest of an event's type and payload. JSON's spacing and order of keys do not count."""
+    """Return a signed 64-bit digest of an event's type and payload. The formatting of its JSON does not count."""
     data = delivery.fields.get(b"data", b"")
     with suppress(msgspec.DecodeError, ValueError, ArithmeticError, RecursionError):  # other data is compared as bytes
         data = _ENCODER.encode(_DECODER.decode(data))

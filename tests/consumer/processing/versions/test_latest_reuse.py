@@ -131,6 +131,14 @@ def test_same_state_sent_again_is_skipped(catalog, options, batch):
     assert catalog.reported_keys == []
 
 
+def test_form_of_a_number_and_marks_of_unset_fields_are_no_change(catalog):
+    catalog.deploy(SHARED)
+    forms = ["[100, 1.5, {}]", "[100.0, 1.50, {}]", "[1e2, 15e-1, {}]"]
+    history = [change(1, data=form.format('{"note":null}')) for form in forms]
+    history.append(change(1, data='[100,1.5,{"note":\tnull}]\t'))
+    assert catalog.deliver(*history) == ["applied", "stale", "stale", "stale"]
+
+
 @pytest.mark.parametrize("pair", [("1.00000000000000001", "1.0"), ("1.5", '"1.5"'), (b"\xff\x00", b"\xff\x01")])
 def test_slightest_difference_is_a_change(catalog, pair):
     catalog.deploy(SHARED)
