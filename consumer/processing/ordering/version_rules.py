@@ -24,8 +24,8 @@ from consumer.processing.failures.policy import park, park_or_dead_letter
 from consumer.processing.outcomes import APPLIED, DEAD, IGNORED, STALE, Item, Outcome
 from outbox.transport.reports import MISSING_VERSION_CAUSES, VERSION_REUSED
 
-#: A recorded table's versions are microseconds since the Unix epoch, and exceed this. No counter reaches it.
-_CLOCK_VERSIONS = 10**15
+#: A recorded table's versions are microseconds since the Unix epoch. Counters stay below them, and nanoseconds above.
+_CLOCK_VERSIONS = range(10**15, 10**16)
 
 
 class VersionRules:
@@ -248,7 +248,7 @@ def _confirmed(current: StoredVersion, repeat: Item) -> StoredVersion:
 
 def _is_replaced_counter(item: Item, current: StoredVersion) -> bool:
     """Whether a producer still numbers a change itself, although a recorded table now publishes the key."""
-    return item.version < _CLOCK_VERSIONS <= current.version
+    return item.version < _CLOCK_VERSIONS.start and current.version in _CLOCK_VERSIONS
 
 
 def _find_outdating(item: Item, current: StoredVersion) -> StoredVersion | None:

@@ -202,6 +202,11 @@ def test_switch_to_a_recorded_table_leaves_no_dead_letter(catalog):
     assert catalog.reported_keys == ["lamp"]
 
 
+def test_versions_in_nanoseconds_are_not_taken_for_a_recorded_table(catalog):
+    catalog.deploy(SHARED)
+    assert catalog.deliver(change(1_798_736_400_000_000_000), change(8)) == ["applied", "dead"]
+
+
 def test_callback_runs_for_a_reuse_in_a_batch(catalog):
     catalog.deploy(SHARED, batch=True)
     reasons = []
