@@ -109,7 +109,7 @@ class VersionRules:
                     repeated |= dict.fromkeys(item.version_scopes, repeat)
                 continue
             elif not _is_replaced_counter(item, current):
-                outcomes[item] = _dead_letter_reuse(item, current, "To apply it")
+                outcomes[item] = _dead_letter_reuse(item, current, "If it has the key's current state in the producer")
                 continue
             if current and (last := _find_outdating(item, current)):
                 item.conflict = current
@@ -205,7 +205,7 @@ class VersionRules:
 def _dead_letter_reuse(item: Item, current: StoredVersion, condition: str) -> Outcome:
     error = (
         f"version {item.version} is already used: the key is at {current.describe()}. {condition}, requeue this event "
-        "with --restart-sequence"
+        "with --restart-sequence. Otherwise discard it"
     )
     item.conflict = current
     item.dead_letter = DeadLetter(item.delivery, item.event, VERSION_REUSED, error, attempts=0)

@@ -126,7 +126,10 @@ def _reason_advice(summaries: Iterable[FailureSummary]) -> str:
     if "no_order" in reasons:
         advice += f"Events with a version need a stated order. {NO_ORDER_REMEDY}. "
     if VERSION_REUSED in reasons:
-        advice += "To apply events whose versions were reused, requeue them with --restart-sequence. "
+        advice += (
+            "If events with reused versions lead to their key's current state in the producer, requeue them with "
+            "--restart-sequence. Otherwise discard them, because they would overwrite a newer state. "
+        )
     if "payload" in reasons:
         advice += "If a rejected payload is valid, it needs a worker whose handler accepts it. "
     return advice

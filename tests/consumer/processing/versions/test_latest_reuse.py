@@ -3,6 +3,7 @@
 import itertools
 import json
 import random
+import re
 import uuid
 
 import pytest
@@ -10,6 +11,8 @@ import pytest
 from consumer import Consumer, Order
 from consumer.testing import Rehearsal
 from outbox import Event
+from outbox.diagnostics.judge.consumer_problems import consumer_problems
+from outbox.diagnostics.read.ledger import stored_consumers
 from outbox.envelope import uuid7
 from tests.consumer.processing.versions.catalog import NEXT, PER_TYPE, SHARED, change, republished
 from tests.support.wallet import TOPIC
@@ -205,6 +208,14 @@ def test_switch_to_a_recorded_table_leaves_no_dead_letter(catalog):
 def test_versions_in_nanoseconds_are_not_taken_for_a_recorded_table(catalog):
     catalog.deploy(SHARED)
     assert catalog.deliver(change(1_798_736_400_000_000_000), change(8)) == ["applied", "dead"]
+
+
+def test_remedy_depends_on_the_state_in_the_producer(catalog):
+    catalog.deploy(SHARED)
+    catalog.deliver(change(5), change(4))  # as when a script has read the row without locking it
+    [problem] = consumer_problems(stored_consumers(catalog.database.connection, "public")["ledger"])
+    for remedy in (catalog.database.one("SELECT error FROM dead_letters"), problem.do):
+        assert re.search(r"current state.*--restart-sequence.*[Oo]therwise discard", remedy)
 
 
 def test_callback_runs_for_a_reuse_in_a_batch(catalog):
