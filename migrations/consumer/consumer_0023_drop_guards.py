@@ -39,6 +39,8 @@ TABLES = (
 
 def upgrade(schema: str) -> None:
     """`schema` is already quoted. NOT VALID avoids a scan, and makes a dump add the constraint after all tables."""
+    # The next revisions alter this table. A worker that holds it may need message_failures, so it is locked first.
+    op.execute(f"LOCK TABLE {schema}.entity_versions")
     for guard in GUARDS:
         names = ", ".join(f"'{schema}.{table}'::regclass" for table in TABLES if table < guard)
         op.execute(

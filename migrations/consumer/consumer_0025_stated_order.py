@@ -12,9 +12,9 @@ depends_on = None
 
 
 def upgrade(schema: str) -> None:
-    """`schema` is already quoted. The tables are locked in the order that workers use."""
-    _allow_reasons(schema, "'key_blocked', 'no_order'")
+    """`schema` is already quoted. The tables are locked in the order that a first delivery uses."""
     op.execute(f"ALTER TABLE {schema}.entity_versions ADD COLUMN state_digest bigint")
+    _allow_reasons(schema, "'key_blocked', 'no_order'")
 
 
 def downgrade(schema: str) -> None:

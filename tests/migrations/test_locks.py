@@ -64,11 +64,11 @@ def producing(url: str) -> Iterator[Producer]:
     assert producer.error is None
 
 
-def migrate_to_first_revision(url: str) -> None:
-    config = schema._config("outbox", "public")
+def migrate_to(url: str, branch: schema.Branch, revision: str) -> None:
+    config = schema._config(branch, "public")
     with connections.engine(url, "test", poolclass=NullPool).begin() as opened:
         config.attributes["connection"] = opened
-        alembic.command.upgrade(config, "outbox_0001")
+        alembic.command.upgrade(config, revision)
 
 
 @pytest.mark.long
@@ -87,7 +87,7 @@ def test_producers_are_not_blocked_by_migrations_or_new_partitions(database_url:
 @pytest.mark.long
 def test_the_upgrade_of_an_older_outbox_reads_none_of_its_rows(empty_database_url: str) -> None:
     """Its locks therefore block producers only briefly, whatever the size of the outbox."""
-    migrate_to_first_revision(empty_database_url)
+    migrate_to(empty_database_url, "outbox", "outbox_0001")
     rows_read = (
         "SELECT sum(seq_tup_read + coalesce(idx_tup_fetch, 0)) FROM pg_stat_xact_user_tables "
         "WHERE relid IN (SELECT relid FROM pg_partition_tree('outbox'))"
@@ -102,7 +102,7 @@ def test_the_upgrade_of_an_older_outbox_reads_none_of_its_rows(empty_database_ur
 
 @pytest.mark.long
 def test_a_migration_waits_for_a_long_transaction_and_lets_producers_pass(empty_database_url: str) -> None:
-    migrate_to_first_revision(empty_database_url)
+    migrate_to(empty_database_url, "outbox", "outbox_0001")
     blocked = (
         "SELECT FROM pg_stat_activity "
         "WHERE datname = current_database() AND application_name = 'outbox migrate' AND wait_event_type = 'Lock'"
@@ -125,6 +125,21 @@ def test_a_migration_waits_for_a_long_transaction_and_lets_producers_pass(empty_
         schema.check_revision(watcher, "outbox", "public")
         assert watcher.execute("SELECT count(*) FROM outbox").fetchone() == (producer.recorded + 1,)
         assert watcher.execute("SELECT count(*) FROM pg_index WHERE NOT indisvalid").fetchone() == (0,)
+
+
+@pytest.mark.long
+def test_upgrade_from_0_8_0_lets_a_worker_with_a_locked_version_finish(empty_database_url: str) -> None:
+    """`Order.NEXT` wakes an event's successors while it holds the version."""
+    migrate_to(empty_database_url, "consumer", "consumer_0021")
+    blocked = "SELECT FROM pg_locks WHERE relation = 'entity_versions'::regclass AND NOT granted"
+    with psycopg.connect(empty_database_url) as connection, ThreadPoolExecutor() as pool:
+        with psycopg.connect(empty_database_url) as worker:
+            worker.execute("LOCK TABLE entity_versions IN ROW EXCLUSIVE MODE")
+            migration = pool.submit(migrate, connection, "consumer")
+            eventually(lambda: worker.execute(blocked).fetchall())
+            worker.execute("LOCK TABLE message_failures, dead_letters IN ROW EXCLUSIVE MODE NOWAIT")
+        migration.result(60)
+        schema.check_revision(connection, "consumer", "public")
 
 
 @pytest.mark.long
