@@ -24,8 +24,8 @@ from consumer.processing.failures.policy import park, park_or_dead_letter
 from consumer.processing.outcomes import APPLIED, DEAD, IGNORED, STALE, Item, Outcome
 from outbox.transport.reports import MISSING_VERSION_CAUSES, VERSION_REUSED
 
-#: A recorded table's versions are microseconds since the Unix epoch, and exceed this. No counter reaches it.
-_CLOCK_VERSIONS = 10**15
+#: A recorded table's versions are microseconds since the Unix epoch. Counters stay below them, and nanoseconds above.
+_CLOCK_VERSIONS = range(10**15, 10**16)
 
 
 class VersionRules:
@@ -100,14 +100,16 @@ class VersionRules:
                 latest[entity] = item.offered
             elif _is_late(item, current):
                 pass
-            elif state_digest(item.delivery, current.origin.event_id) == current.state_digest:
-                # The state is confirmed, so a change that was recorded before this item must no longer be forced.
-                repeat = current._replace(origin=current.origin.moved_to(item.origin))
-                latest[entity] = repeat
-                repeated |= dict.fromkeys(item.version_scopes, repeat)
+            elif _repeats(item, current, stored):
+                if current.state_digest is None:  # it may be a change after all
+                    item.conflict = current
+                    reused[entity] = StoredVersion(item.version, item.origin)
+                if current.origin.event_id:
+                    latest[entity] = repeat = _confirmed(current, item)
+                    repeated |= dict.fromkeys(item.version_scopes, repeat)
                 continue
             elif not _is_replaced_counter(item, current):
-                outcomes[item] = _dead_letter_reuse(item, current, "To apply it")
+                outcomes[item] = _dead_letter_reuse(item, current, "If it has the key's current state in the producer")
                 continue
             if current and (last := _find_outdating(item, current)):
                 item.conflict = current
@@ -203,7 +205,7 @@ class VersionRules:
 def _dead_letter_reuse(item: Item, current: StoredVersion, condition: str) -> Outcome:
     error = (
         f"version {item.version} is already used: the key is at {current.describe()}. {condition}, requeue this event "
-        "with --restart-sequence"
+        "with --restart-sequence. Otherwise discard it"
     )
     item.conflict = current
     item.dead_letter = DeadLetter(item.delivery, item.event, VERSION_REUSED, error, attempts=0)
@@ -230,9 +232,23 @@ def _is_late(item: Item, current: StoredVersion) -> bool:
     return not _contradicts(item.version, item.origin, current)
 
 
+def _repeats(item: Item, current: StoredVersion, stored: Mapping[Entity, StoredVersion | None]) -> bool:
+    """Whether an item sends the applied state again. Without a digest, which 0.8.0 omits, type and version decide."""
+    if current.state_digest is not None:
+        return state_digest(item.delivery, current.origin.event_id) == current.state_digest
+    of_type = stored[item.version_scopes[-1]]
+    return of_type is not None and item.version == of_type.version == current.version
+
+
+def _confirmed(current: StoredVersion, repeat: Item) -> StoredVersion:
+    """Return `current` as of an item that repeats it, so that a change from before that item is no longer forced."""
+    digest = state_digest(repeat.delivery, current.origin.event_id)
+    return current._replace(origin=current.origin.moved_to(repeat.origin), state_digest=digest)
+
+
 def _is_replaced_counter(item: Item, current: StoredVersion) -> bool:
     """Whether a producer still numbers a change itself, although a recorded table now publishes the key."""
-    return item.version < _CLOCK_VERSIONS <= current.version
+    return item.version < _CLOCK_VERSIONS.start and current.version in _CLOCK_VERSIONS
 
 
 def _find_outdating(item: Item, current: StoredVersion) -> StoredVersion | None:

@@ -3,6 +3,7 @@
 import itertools
 import json
 import random
+import re
 import uuid
 
 import pytest
@@ -10,6 +11,8 @@ import pytest
 from consumer import Consumer, Order
 from consumer.testing import Rehearsal
 from outbox import Event
+from outbox.diagnostics.judge.consumer_problems import consumer_problems
+from outbox.diagnostics.read.ledger import stored_consumers
 from outbox.envelope import uuid7
 from tests.consumer.processing.versions.catalog import NEXT, PER_TYPE, SHARED, change, republished
 from tests.support.wallet import TOPIC
@@ -131,6 +134,14 @@ def test_same_state_sent_again_is_skipped(catalog, options, batch):
     assert catalog.reported_keys == []
 
 
+def test_form_of_a_number_and_marks_of_unset_fields_are_no_change(catalog):
+    catalog.deploy(SHARED)
+    forms = ["[100, 1.5, {}]", "[100.0, 1.50, {}]", "[1e2, 15e-1, {}]"]
+    history = [change(1, data=form.format('{"note":null}')) for form in forms]
+    history.append(change(1, data='[100,1.5,{"note":\tnull}]\t'))
+    assert catalog.deliver(*history) == ["applied", "stale", "stale", "stale"]
+
+
 @pytest.mark.parametrize("pair", [("1.00000000000000001", "1.0"), ("1.5", '"1.5"'), (b"\xff\x00", b"\xff\x01")])
 def test_slightest_difference_is_a_change(catalog, pair):
     catalog.deploy(SHARED)
@@ -138,6 +149,37 @@ def test_slightest_difference_is_a_change(catalog, pair):
     content_type = "application/octet-stream" if isinstance(first, bytes) else None
     history = [change(1, data=data, datacontenttype=content_type) for data in (first, first, second)]
     assert catalog.deliver(*history) == ["applied", "stale", "dead"]
+
+
+@both_scopes
+@both_forms
+def test_state_that_0_8_0_applied_is_reported_when_sent_again(catalog, options, batch):
+    catalog.deploy(options, batch=batch)
+    catalog.deliver(change(2, payload=STATE))
+    catalog.sql("UPDATE entity_versions SET state_digest = NULL")
+    assert catalog.processor.process([change(2, payload=STATE), change(1, key="desk")]) == ["stale", "applied"]
+    assert catalog.reported_keys == ["lamp"]
+    catalog.sql("UPDATE entity_versions SET reused_at = NULL")
+    assert catalog.deliver(change(2, payload=STATE), change(2)) == ["stale", "dead"]
+    assert catalog.reported_keys == []
+
+
+@both_forms
+def test_other_type_or_lower_version_is_a_change_even_without_a_digest(catalog, batch):
+    catalog.deploy(SHARED, batch=batch)
+    catalog.deliver(change(2, payload=STATE))
+    catalog.sql("UPDATE entity_versions SET state_digest = NULL")
+    deletions = [change(2, "deleted", payload=STATE), change(1, "deleted", key="desk")]
+    assert catalog.processor.process(deletions) == ["dead", "applied"]
+    assert catalog.deliver(change(2, "deleted", payload=STATE), change(1, payload=STATE)) == ["dead", "dead"]
+
+
+def test_state_that_0_7_0_applied_is_reported_when_sent_again(catalog):
+    catalog.deploy(PER_TYPE)
+    catalog.deliver(change(2, payload=STATE))
+    catalog.sql("UPDATE entity_versions SET state_digest = NULL, event_version = NULL")
+    assert catalog.deliver(change(2, payload=STATE, clock_error=10)) == ["stale"]
+    assert catalog.reported_keys == ["lamp"]
 
 
 def test_digest_that_an_older_worker_left_behind_matches_nothing(catalog):
@@ -161,6 +203,19 @@ def test_switch_to_a_recorded_table_leaves_no_dead_letter(catalog):
     catalog.deploy(SHARED)
     assert catalog.deliver(change(7), change(1_798_736_400_000_000), change(8)) == ["applied", "applied", "stale"]
     assert catalog.reported_keys == ["lamp"]
+
+
+def test_versions_in_nanoseconds_are_not_taken_for_a_recorded_table(catalog):
+    catalog.deploy(SHARED)
+    assert catalog.deliver(change(1_798_736_400_000_000_000), change(8)) == ["applied", "dead"]
+
+
+def test_remedy_depends_on_the_state_in_the_producer(catalog):
+    catalog.deploy(SHARED)
+    catalog.deliver(change(5), change(4))  # as when a script has read the row without locking it
+    [problem] = consumer_problems(stored_consumers(catalog.database.connection, "public")["ledger"])
+    for remedy in (catalog.database.one("SELECT error FROM dead_letters"), problem.do):
+        assert re.search(r"current state.*--restart-sequence.*[Oo]therwise discard", remedy)
 
 
 def test_callback_runs_for_a_reuse_in_a_batch(catalog):
