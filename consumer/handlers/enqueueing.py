@@ -22,7 +22,7 @@ from outbox.envelope.validation import check_run_at, check_text, key_text
 from outbox.errors import InvalidEvent, SchemaError, SettingsError
 from outbox.postgres import drivers
 from outbox.postgres.discarded import flask_in_request, has_unflushed_changes
-from outbox.postgres.session_connections import open_connections
+from outbox.postgres.session_connections import flushed_engines, open_connections
 from outbox.settings.application import configured_schema
 from outbox.writer import JobWriter
 
@@ -184,12 +184,16 @@ def place_call(
         join(caller)
         return
     session = caller()
-    if _awaits_commit(session):
+    joins = _awaits_commit(session)
+    may_have_written = not joins and _has_written_or_locked(session)
+    if may_have_written:  # a request that has only locked a row need not commit
+        joins = bool(flushed_engines(session)) or not _may_write_in_request(session)
+    if joins:
         held_calls.join_transaction(session)  # they are earlier
         join(caller)
     elif _may_write_in_request(session):
         JobWriter().check(job)
-        held_calls.hold(session, join, prepare_alone(session))
+        held_calls.hold(session, join, prepare_alone(session), may_have_written=may_have_written)
     else:
         prepare_alone(session)()
 
@@ -218,8 +222,13 @@ def _awaits_commit(session: Session) -> bool:
         return False
     if transaction.origin is not SessionTransactionOrigin.AUTOBEGIN or session.in_nested_transaction():
         return True
-    if has_unflushed_changes(session):
-        return True
+    return has_unflushed_changes(session)
+
+
+def _has_written_or_locked(session: Session) -> bool:
+    transaction = session.get_transaction()
+    if transaction is None or not transaction.is_active:
+        return False
     connection = drivers.connection_of(session, "delay", autocommit=True)
     if isinstance(drivers.session_bind(session, "delay"), Connection):  # a test's, which has earlier sessions' writes
         return False

@@ -41,8 +41,14 @@ class _Call(NamedTuple):
     context: Context
 
 
-def hold(session: Session, join: Callable[[Session], None], commit_alone: Callable[[], None]) -> None:
-    """Call at most one of the two functions, by the end of the current request."""
+def hold(
+    session: Session, join: Callable[[Session], None], commit_alone: Callable[[], None], *, may_have_written: bool
+) -> None:
+    """Call at most one of the two functions, by the end of the current request.
+
+    Args:
+        may_have_written: The Session's transaction has written or locked a row.
+    """
     flask = flask_in_request()
     # A request may share an application context that outlives it, and that context's teardown functions may commit.
     flask.request_tearing_down.connect(_end_request)
@@ -50,7 +56,10 @@ def hold(session: Session, join: Callable[[Session], None], commit_alone: Callab
     flask.g.setdefault(_SESSIONS, set()).add(session)
     if session not in _by_session:
         _by_session[session] = _HeldCalls(session)
-    _by_session[session].calls.append(_Call(join, commit_alone, copy_context()))
+    held = _by_session[session]
+    held.calls.append(_Call(join, commit_alone, copy_context()))
+    if may_have_written:
+        held.suspected.update(open_connections(session))
 
 
 def join_transaction(session: Session) -> None:
@@ -86,7 +95,7 @@ class _HeldCalls:
         self.calls: deque[_Call] = deque()
         self._has_written = False
         #: The connections that have executed more than `_READS`. They count as written if the server cannot tell.
-        self._suspected: WeakSet[Connection] = WeakSet()
+        self.suspected: WeakSet[Connection] = WeakSet()
         event.listen(session, "before_commit", self._before_commit)
         event.listen(session, "after_transaction_create", self._on_transaction_create)
         event.listen(session, "after_transaction_end", self._on_transaction_end)
@@ -97,7 +106,7 @@ class _HeldCalls:
         for connection in open_connections(session):
             self._follow(connection)
             if connection.engine in flushed:
-                self._suspected.add(connection)
+                self.suspected.add(connection)
 
     def commit_unless_written(self, session: Session) -> None:
         """If the Session has written, the calls keep waiting, because a teardown function may still commit it."""
@@ -121,7 +130,7 @@ class _HeldCalls:
 
     def _on_statement(self, connection: Connection, _cursor: object, statement: str, *_: Any) -> None:
         if not statement.lstrip().upper().startswith(_READS):
-            self._suspected.add(connection)
+            self.suspected.add(connection)
 
     def _on_transaction_create(self, session: Session, transaction: SessionTransaction) -> None:
         """The failure of a savepoint or a flush would leave no trace on the server."""
@@ -134,7 +143,7 @@ class _HeldCalls:
         if self._has_written:
             self.calls.clear()
         self._has_written = False
-        self._suspected.clear()
+        self.suspected.clear()
 
     def _note_all(self, session: Session) -> None:
         self._note_changes(session)
@@ -148,7 +157,7 @@ class _HeldCalls:
     def _note_writes(self, connection: Connection) -> None:
         if self._has_written or not self.calls:
             return
-        self._has_written = connection in self._suspected
+        self._has_written = connection in self.suspected
         if drivers.is_postgresql(connection):
             with suppress(SQLAlchemyError):  # the transaction has failed, and has released the locks that would tell
                 self._has_written = any(writes_of(connection))

@@ -137,7 +137,8 @@ def test_history_and_last_hour_are_reached_by_clicking(browser, harness):
     key = ' ../a&before=1#?%2F+<b>"é"  ' + "x" * 60
     harness.write(1, key=key, version=1)
     consume(harness, "mailer", Reject("unknown recipient"))
-    for version in (*range(2, 22), 1):
+    recorded = 1_798_736_400_000_000  # after a recorded table's version, a reuse leaves no dead letter
+    for version in (*range(2, 21), recorded, 1):
         harness.write(1, key=key, version=version)
     consume(harness, "wallet", order=Order.LATEST)
     with (
