@@ -40,8 +40,8 @@ def catalog(services):
 def start_shelf(services):
     engine = create_engine(services.database.url.replace("postgresql://", "postgresql+psycopg://"))
 
-    def start(arguments='"shelf"', table="labels"):
-        code = shown("docs/how-to/tables.md", "derived").replace('"shelf"', arguments).replace("labels", table)
+    def start(name='"shelf"', table="labels"):
+        code = shown("docs/how-to/tables.md", "derived").replace('"shelf"', name).replace("labels", table)
         module = {"engine": engine}
         exec(code, module)  # noqa: S102 - the page's code
         services.database.db.execute(f"CREATE TABLE {table} (id text PRIMARY KEY, label text)")
@@ -78,7 +78,7 @@ def test_repair_corrects_rows_and_a_new_table_lacks_the_missed_deletions(service
     record_rows(services)
     assert wrong_keys(services, "labels") == {"1"}
 
-    start_shelf('"shelf-v2", start="latest"', "labels_v2")
+    start_shelf('"shelf-v2"', "labels_v2")
     catalog.execute("DELETE FROM products WHERE id IN ('3', '4'); INSERT INTO products VALUES ('4', 'tea', 400)")
     record_rows(services)
     assert wrong_keys(services, "labels_v2") == set()

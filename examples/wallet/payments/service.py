@@ -25,7 +25,7 @@ def receive_payment(session: Session, wallet_id: str, amount_halala: int) -> Eve
 def register_customer(session: Session, customer_id: str, city: str) -> Event:
     """Insert a customer and announce the first address.
 
-    Never reuse a deleted customer's ID: consumers remember its last version, and would skip the new events.
+    Never reuse a deleted customer's ID: consumers remember its last version, and would dead-letter the new events.
     """
     customer = Customer(id=customer_id, city=city, version=1)
     session.add(customer)
