@@ -2,6 +2,9 @@
 
 It covers the ID of the event that the row of ``entity_versions`` names. A worker of 0.8.0 replaces that ID and leaves
 the digest, which then matches no event.
+
+Its low bits describe the event's scope, and are zero for an empty one. Two tenants can send equal payloads for one key,
+whereas a script that sends a state again often binds no context.
 """
 
 from __future__ import annotations
@@ -12,11 +15,13 @@ from decimal import MAX_PREC, Context, Decimal
 
 import msgspec
 
+from outbox.envelope.scope import ContextScope
 from outbox.transport import Delivery
 
 _EXACT = Context(prec=MAX_PREC)
 #: Larger whole numbers keep their exponent, because converting them is slow.
 _MAX_DIGITS = 100
+_SCOPE_MASK = 2**24 - 1
 
 
 def _number(text: str) -> Decimal | int:
@@ -31,11 +36,24 @@ _DECODER = msgspec.json.Decoder(float_hook=_number)
 _ENCODER = msgspec.json.Encoder(order="sorted", decimal_format="number")
 
 
-def state_digest(delivery: Delivery, event_id: str) -> int:
-    """Return a signed 64-bit digest of an event's type and payload. The formatting of its JSON does not count."""
+def state_digest(delivery: Delivery, event_id: str, scope: ContextScope) -> int:
+    """Return a signed 64-bit digest of an event's type, payload and scope. The JSON's formatting does not count."""
     data = delivery.fields.get(b"data", b"")
     with suppress(msgspec.DecodeError, ValueError, ArithmeticError, RecursionError):  # other data is compared as bytes
         data = _ENCODER.encode(_DECODER.decode(data))
     parts = (event_id.encode(), delivery.fields[b"type"], data)
-    digest = hashlib.sha256(b"\0".join(parts)).digest()
-    return int.from_bytes(digest[:8], signed=True)
+    digest = _hash(b"\0".join(parts)) & ~_SCOPE_MASK
+    if not scope:
+        return digest
+    return digest | max(1, _hash(_ENCODER.encode(scope)) & _SCOPE_MASK)
+
+
+def is_same_state(first: int, second: int) -> bool:
+    """Return whether two digests have the same type and payload, and are not of two different scopes."""
+    if first & _SCOPE_MASK and second & _SCOPE_MASK:
+        return first == second
+    return first & ~_SCOPE_MASK == second & ~_SCOPE_MASK
+
+
+def _hash(data: bytes) -> int:
+    return int.from_bytes(hashlib.sha256(data).digest()[:8], signed=True)

@@ -18,6 +18,7 @@ from consumer.ledger.processed import Insert
 from consumer.ledger.states import state_digest
 from consumer.ledger.versions import StoredVersion
 from outbox.envelope import Envelope
+from outbox.envelope.scope import scope_of
 from outbox.transport import Delivery, Settled
 
 #: A finished job's status, by its outcome in the ledger. Any other outcome means ``completed``.
@@ -278,7 +279,12 @@ class Item:
         origin = self.origin
         if self.entity and self.entity.is_sequence:
             return StoredVersion(self.version, origin)
-        return StoredVersion(self.version, origin, state_digest=state_digest(self.delivery, origin.event_id))
+        return StoredVersion(self.version, origin, state_digest=self.digest_for(origin))
+
+    def digest_for(self, origin: Origin) -> int:
+        """Return the digest of its state, for a row that names the event of `origin`."""
+        assert self.event is not None
+        return state_digest(self.delivery, origin.event_id, scope_of(self.event.headers))
 
     @property
     def version(self) -> int:

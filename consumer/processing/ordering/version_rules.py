@@ -18,7 +18,7 @@ from consumer.handlers import Consumer
 from consumer.handlers.table import CATCH_ALL
 from consumer.ledger import Connection, DeadLetter, Entity, Ledger
 from consumer.ledger.origins import Origin
-from consumer.ledger.states import state_digest
+from consumer.ledger.states import is_same_state
 from consumer.ledger.versions import SHARED, StoredVersion
 from consumer.processing.failures.policy import park, park_or_dead_letter
 from consumer.processing.outcomes import APPLIED, DEAD, IGNORED, STALE, Item, Outcome
@@ -235,14 +235,14 @@ def _is_late(item: Item, current: StoredVersion) -> bool:
 def _repeats(item: Item, current: StoredVersion, stored: Mapping[Entity, StoredVersion | None]) -> bool:
     """Whether an item sends the applied state again. Without a digest, which 0.8.0 omits, type and version decide."""
     if current.state_digest is not None:
-        return state_digest(item.delivery, current.origin.event_id) == current.state_digest
+        return is_same_state(item.digest_for(current.origin), current.state_digest)
     of_type = stored[item.version_scopes[-1]]
     return of_type is not None and item.version == of_type.version == current.version
 
 
 def _confirmed(current: StoredVersion, repeat: Item) -> StoredVersion:
     """Return `current` as of an item that repeats it, so that a change from before that item is no longer forced."""
-    digest = state_digest(repeat.delivery, current.origin.event_id)
+    digest = repeat.digest_for(current.origin)
     return current._replace(origin=current.origin.moved_to(repeat.origin), state_digest=digest)
 
 

@@ -174,6 +174,16 @@ def test_other_type_or_lower_version_is_a_change_even_without_a_digest(catalog, 
     assert catalog.deliver(change(2, "deleted", payload=STATE), change(1, payload=STATE)) == ["dead", "dead"]
 
 
+@pytest.mark.parametrize(
+    ("first", "second", "outcome"),
+    [("acme", "globex", "dead"), ("acme", "acme", "stale"), ("acme", None, "stale"), (None, "acme", "stale")],
+)
+def test_equal_state_of_another_tenant_is_a_change(catalog, first, second, outcome):
+    catalog.deploy(SHARED)
+    contexts = [{"tenant": tenant, "outboxcontext": "tenant"} if tenant else {} for tenant in (first, second)]
+    assert catalog.deliver(*(change(2, payload=STATE, **each) for each in contexts)) == ["applied", outcome]
+
+
 def test_state_that_0_7_0_applied_is_reported_when_sent_again(catalog):
     catalog.deploy(PER_TYPE)
     catalog.deliver(change(2, payload=STATE))
