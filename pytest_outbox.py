@@ -148,7 +148,8 @@ def outbox_run(outbox_database_url: str, outbox_redis_url: str, outbox_key_prefi
             relay.run_once()
         ended: Counter[str] = Counter()
         for consumer in consumers:
-            start = None if consumer.start == "latest" else consumer.start  # the test has recorded its events already
+            # The stream has the test's events. "latest" would skip them, and "earliest" would wait for a relay.
+            start = None if consumer.start in ("latest", "earliest") else consumer.start
             with patch.multiple(consumer, schedules=[], start=start):
                 worker = Worker(
                     consumer, ConsumerSettings(**where, **_schema_field("CONSUMER_SCHEMA"), block_seconds=0.01)

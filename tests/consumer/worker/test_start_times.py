@@ -237,13 +237,14 @@ def test_record_of_late_entries_is_trimmed_with_them(services):
     assert services.outbox.redis.xlen(late) == 0
 
 
-def test_outbox_run_applies_the_events_that_the_test_has_recorded(outbox_database_url, outbox_run):
-    consumer = Consumer("mailer", topics=[TOPIC], start="latest")
+@pytest.mark.parametrize("start", ["latest", "earliest"])
+def test_outbox_run_applies_the_events_that_the_test_has_recorded(outbox_database_url, outbox_run, start):
+    consumer = Consumer("mailer", topics=[TOPIC], start=start)
     consumer.on("credited", order=Order.ANY)(lambda event, session: None)
     with psycopg.connect(outbox_database_url) as connection:
         record(connection, Event(topic=TOPIC, type="credited", payload={}))
     assert outbox_run(consumer) == {"applied": 1}
-    assert consumer.start == "latest"
+    assert consumer.start == start
 
 
 def test_events_trimmed_while_the_worker_starts_are_applied(services):
