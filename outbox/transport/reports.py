@@ -45,8 +45,8 @@ MISSING_VERSION_CAUSES: Final = (
 )
 #: Ends the wait of the events with the reason ``no_order``.
 NO_ORDER_REMEDY: Final = (
-    "Deploy the handler with order=Order.LATEST if an older version must not overwrite a newer one, or with "
-    "order=Order.ANY if the order does not matter"
+    "Deploy the handler with order=Order.LATEST if each event has the whole state, with order=Order.KEY if every "
+    "event must be applied in order, or with order=Order.ANY if the order does not matter"
 )
 #: Keys, and tasks, named in a `FailureSummary`.
 SUMMARY_KEYS: Final = 5

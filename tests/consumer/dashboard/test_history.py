@@ -139,7 +139,7 @@ def test_history_and_last_hour_are_reached_by_clicking(browser, harness):
     consume(harness, "mailer", Reject("unknown recipient"))
     recorded = 1_798_736_400_000_000  # after a recorded table's version, a reuse leaves no dead letter
     for version in (*range(2, 21), recorded, 1):
-        harness.write(1, key=key, version=version)
+        harness.write(1, key=key, version=version, payload={"version": version})
     consume(harness, "wallet", order=Order.LATEST)
     with (
         serve(harness.database_url, harness.redis_url, harness.prefix) as base_url,
