@@ -69,13 +69,13 @@ def test_rows_and_versions_of_the_release_keep_their_effect(
         key = database.value("SELECT id FROM customer WHERE version = 4")  # also the ID of its wallet
 
     with installation(ROOT, settings):
-        late = Event(topic="customers", type="customer.moved", key=key, version=2, payload={"city": "Jeddah"})
+        reused = Event(topic="customers", type="customer.moved", key=key, version=2, payload={"city": "Jeddah"})
         with sessions.begin() as session:
             payment = receive_payment(session, key, 5000)
-            record(session, late)
+            record(session, reused)
         assert outcome(database, payment) == "applied"
         assert database.value("SELECT balance_halala FROM wallet WHERE id = %s", key) == 30000
-        assert outcome(database, late) == "stale"
+        assert outcome(database, reused) == "dead"
         assert database.value(city, key) == "Riyadh"
 
         with sessions.begin() as session:

@@ -190,7 +190,7 @@ def test_concurrent_workers_and_operators_apply_or_discard_each_event_once(shop:
             raise ValueError("not yet")
 
     flaky = Consumer(NAME, topics=[TOPIC], retry=Retry(2, 0.01, 0.01))
-    flaky.on("credited")(fail_repeatedly)
+    flaky.on("credited", order=Order.ANY)(fail_repeatedly)
     ids, discarded, stop, failures = shop.write(120), set[str](), threading.Event(), list[BaseException]()
     always_failing = set(ids[:10])
     drain(shop.relay())

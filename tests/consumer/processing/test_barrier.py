@@ -426,6 +426,7 @@ def test_the_barrier_waits_for_a_synchronous_standby(
     primary.restart()
     eventually(lambda: system.query("SELECT sync_state FROM pg_stat_replication") == ["sync"])
     worker = system.worker()
+    system.query("DELETE FROM consumer_gaps RETURNING 1")  # closing the start guard would wait for the standby too
     system.publish(1, 2, 3)
     standby.pause()
     with ThreadPoolExecutor(1) as pool:

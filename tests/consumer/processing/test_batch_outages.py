@@ -74,8 +74,8 @@ def test_probe_keeps_the_order_of_a_key(bank, build, monkeypatch):
 
 def test_slow_single_event_does_not_keep_batches_small():
     consumer = Consumer("bank", topics=["bank"])
-    consumer.on("single")(lambda event, session: None)
-    consumer.on_batch("e")(lambda events, session: None)
+    consumer.on("single", order=Order.ANY)(lambda event, session: None)
+    consumer.on_batch("e", order=Order.ANY)(lambda events, session: None)
     sizer = BatchSizer(60, lambda: 1, after_crash=False, jobs=False)
     sizes = []
     for type, seconds in [("single", 86_400), ("e", 0), ("e", 0), ("e", 0)]:
@@ -164,7 +164,7 @@ def test_slow_batch_is_postponed_although_its_time_is_up(harness, monkeypatch, c
     monkeypatch.setattr("consumer.worker.running.pool._MAX_CHUNK_SECONDS", 0)
     lookup = Lookup()
     consumer = Consumer("ledger", topics=["accounts"])
-    consumer.on_batch("credited", retry=DAILY)(lookup)
+    consumer.on_batch("credited", order=Order.ANY, retry=DAILY)(lookup)
     harness.events(1)  # until a call is measured, a concurrent worker fetches one event per connection
     harness.start(consumer, concurrency=concurrency, max_connections=1)
     harness.applied(1)
@@ -179,7 +179,7 @@ def test_overrun_fetch_finishes_its_failed_batch(harness, monkeypatch):
     lookup = Lookup(is_down=True)
     monkeypatch.setattr(BatchSizer, "is_overrun", property(lambda _: len(lookup.calls) == 1))
     consumer = Consumer("ledger", topics=["accounts"])
-    consumer.on_batch("credited", retry=DAILY)(lookup)
+    consumer.on_batch("credited", order=Order.ANY, retry=DAILY)(lookup)
     harness.events(8)
     harness.start(consumer)
     eventually(lambda: harness.outcomes() == {"waiting": 8})

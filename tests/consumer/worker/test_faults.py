@@ -14,7 +14,7 @@ from typing import Any
 import psycopg
 import pytest
 
-from consumer import Consumer
+from consumer import Consumer, Order
 from consumer.runtime.shutdown import EXIT_CODE
 from consumer.settings import ConsumerSettings
 from consumer.worker import Worker
@@ -56,7 +56,7 @@ def test_lost_commit_reply_causes_no_early_acknowledgement(site: ConsumerHarness
     early: list[int] = []
     consumer = Consumer("ledger", topics=[TOPIC])
 
-    @consumer.on("credited", raw=True)
+    @consumer.on("credited", order=Order.ANY, raw=True)
     def apply(event: Any, connection: Any) -> None:
         connection.execute("INSERT INTO public.effects VALUES (%s, 1)", (event.id,))
         connection.execute("UPDATE public.accounts SET balance = balance + 1 WHERE id = 'A'")

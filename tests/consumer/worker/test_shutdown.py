@@ -15,7 +15,7 @@ from unittest.mock import Mock
 import psycopg
 import pytest
 
-from consumer import Consumer, Retry
+from consumer import Consumer, Order, Retry
 from consumer.runtime.shutdown import EXIT_CODE, draining
 from consumer.settings import ConsumerSettings
 from consumer.worker import Worker
@@ -100,7 +100,7 @@ def test_deliveries_outside_the_running_group_are_released_immediately(database_
     transport, busy, gate = MemoryTransport(), threading.Event(), threading.Event()
     consumer = Consumer("ledger", topics=["a", "b"])
 
-    @consumer.on("credited", raw=True)
+    @consumer.on("credited", order=Order.ANY, raw=True)
     def wait(_event: Any, _connection: Any) -> None:
         busy.set()
         assert gate.wait(60)
@@ -182,7 +182,7 @@ def test_shutdown_preserves_scheduled_retries(database_url: str) -> None:
     consumer = Consumer("ledger", topics=["a"], retry=Retry(first_seconds=0.01))
     tries = count(1)
 
-    @consumer.on("credited", raw=True)
+    @consumer.on("credited", order=Order.ANY, raw=True)
     def wait(_event: Any, connection: Any) -> None:
         if next(tries) == 1:
             raise RuntimeError("fails at first")
@@ -277,7 +277,7 @@ def test_stop_request_during_a_delivery_loses_no_event(site: ConsumerHarness) ->
     """The next worker need not wait for a claim to expire."""
     consumer = Consumer("ledger", topics=[TOPIC])
 
-    @consumer.on("credited", raw=True)
+    @consumer.on("credited", order=Order.ANY, raw=True)
     def apply(event: Any, connection: Any) -> None:
         connection.execute("INSERT INTO public.effects VALUES (%s, 1)", (event.id,))
         connection.execute("UPDATE public.accounts SET balance = balance + 1 WHERE id = 'A'")

@@ -89,7 +89,7 @@ def counting(name: str) -> Consumer:
     """Return a consumer that records one effect per event under its name."""
     consumer = Consumer(name, topics=[TOPIC])
 
-    @consumer.on("credited", raw=True)
+    @consumer.on("credited", order=Order.ANY, raw=True)
     def count(event: Envelope, connection: Any) -> None:
         connection.execute("INSERT INTO public.effects VALUES (%s, %s, 50)", (name, event.id))
 
@@ -126,7 +126,7 @@ def test_no_read_is_noack_and_no_ack_precedes_its_commit(site: StreamHarness) ->
     failed: set[Any] = set()
     consumer = Consumer("ledger", topics=[TOPIC], retry=SOON)
 
-    @consumer.on("credited")
+    @consumer.on("credited", order=Order.ANY)
     def fails_once(event: Envelope, session: Any) -> None:
         credit(event, session)
         if len(failed) < 2 and event.delivery_count == 1:
@@ -184,7 +184,7 @@ def test_two_databases_with_odd_schema_names_and_an_empty_search_path(
     )  # fmt: skip
     seen: list[Any] = []
     consumer = Consumer("ledger", topics=[TOPIC])
-    consumer.on("credited")(lambda event, session: seen.append(event.payload))
+    consumer.on("credited", order=Order.ANY)(lambda event, session: seen.append(event.payload))
     consumer.on("renamed", order=Order.LATEST)(lambda event, session: seen.append(event.payload))
     settings = ConsumerSettings(database_url=ours, schema_name="Sel ect", block_seconds=0.02, **addresses)
     worker = Worker(consumer, settings)
@@ -227,7 +227,7 @@ def test_numbers_arrive_as_they_were_written(site: StreamHarness) -> None:
     recorded = event("numbers", {"values": VALUES, "map": {str(n): v for n, v in enumerate(VALUES)}})
     seen: list[Envelope] = []
     consumer = Consumer("ledger", topics=[TOPIC])
-    consumer.on("numbers")(lambda event, session: seen.append(event))
+    consumer.on("numbers", order=Order.ANY)(lambda event, session: seen.append(event))
     site.record(recorded)
     site.relay().run_once()
     drain(site.worker(consumer), 1)
@@ -247,7 +247,7 @@ def test_empty_payloads_are_delivered_unchanged(site: StreamHarness) -> None:
     payloads: list[Any] = [None, {}, [], "", 0, False]
     seen: list[Any] = []
     consumer = Consumer("ledger", topics=[TOPIC])
-    consumer.on("empty")(lambda event, session: seen.append(event.payload))
+    consumer.on("empty", order=Order.ANY)(lambda event, session: seen.append(event.payload))
     site.record(*(event("empty", payload) for payload in payloads))
     site.record(event("empty", b"", content_type="application/octet-stream"))
     site.relay().run_once()
@@ -315,7 +315,7 @@ def test_binary_values_do_not_affect_other_entries(
     client = redis.Redis(connection_pool=pool)
     seen: list[Any] = []
     consumer = wallet()
-    consumer.on("opaque")(lambda event, session: seen.append(event.payload))
+    consumer.on("opaque", order=Order.ANY)(lambda event, session: seen.append(event.payload))
     worker = site.worker(consumer, transport=routed(StreamTransport(client, site.addresses["key_prefix"])))
     assert drain(worker, 4) == {APPLIED: 3, DEAD: 1}
     assert seen == [binary]

@@ -23,7 +23,7 @@ from opentelemetry.trace import SpanKind, StatusCode
 from sqlalchemy.ext.asyncio import create_async_engine
 from sqlalchemy.orm import Session
 
-from consumer import Consumer, Retry
+from consumer import Consumer, Order, Retry
 from consumer.processing.outcomes import Outcome
 from outbox import Event, Job, jobs, record, record_async
 from outbox.envelope import MAX_HEADERS
@@ -90,7 +90,7 @@ def test_trace_spans_producer_relay_and_handler(harness: StreamHarness, spans: I
     """The trace continues into events that the handler records."""
     shop = Consumer("shop", topics=[TOPIC])
 
-    @shop.on("credited")
+    @shop.on("credited", order=Order.ANY)
     def credit(event: Any, session: Session) -> None:
         with tracer().start_as_current_span("handler span"):
             record(session, Event(topic="receipts", type="sent", payload=1, id=event.derived_id("receipt")))
@@ -138,7 +138,7 @@ def test_frozen_dataclass_exception_survives_the_span(harness: StreamHarness, sp
 
     shop = Consumer("shop", topics=[TOPIC], retry=Retry(reject_on=(Declined,)))
 
-    @shop.on("credited")
+    @shop.on("credited", order=Order.ANY)
     def credit(event: Any, session: Session) -> None:
         raise Declined("limit")
 
@@ -155,7 +155,7 @@ def test_batch_span_links_to_its_events(harness: StreamHarness, spans: InMemoryS
     """Each context is linked once, up to the SDK's limit. The publish span names the lane."""
     shop, requests = Consumer("shop", topics=[TOPIC]), []
 
-    @shop.on_batch("credited")
+    @shop.on_batch("credited", order=Order.ANY)
     def credit(events: Any, session: Session) -> None:
         pass
 
@@ -183,11 +183,11 @@ def test_batch_span_links_to_its_events(harness: StreamHarness, spans: InMemoryS
 def test_handler_failure_sets_error_status(harness: StreamHarness, spans: InMemorySpanExporter) -> None:
     shop = Consumer("shop", topics=[TOPIC])
 
-    @shop.on("credited")
+    @shop.on("credited", order=Order.ANY)
     def credit(event: Any, session: Session) -> None:
         raise ValueError("to postgresql://u:S3cr3t@h/d")
 
-    @shop.on("debited")
+    @shop.on("debited", order=Order.ANY)
     def debit(event: Any, session: Session) -> None:
         session.execute(sqlalchemy.text("SELECT 1/0"))
 
@@ -297,7 +297,7 @@ def test_tracing_failure_does_not_affect_processing(
     monkeypatch.setattr(trace, "_TRACER_PROVIDER", object() if component == "provider" else provider)
     monkeypatch.setattr(tracing, "_failure_log", Throttle(60))
     shop, applied = Consumer("shop", topics=[TOPIC]), []
-    shop.on("credited")(lambda event, session: applied.append(event.id))
+    shop.on("credited", order=Order.ANY)(lambda event, session: applied.append(event.id))
     context = trace.SpanContext(1, 2, is_remote=True)
 
     def fail(*_: Any, **__: Any) -> None:
@@ -331,7 +331,7 @@ def test_rejected_publish_sets_error_status(harness: StreamHarness, spans: InMem
 
 #: A consumer that exports spans only at process exit.
 SHOP = """
-from consumer import Consumer
+from consumer import Order, Consumer
 from opentelemetry import trace
 from opentelemetry.sdk.trace import TracerProvider
 from opentelemetry.sdk.trace.export import BatchSpanProcessor, ConsoleSpanExporter

@@ -265,7 +265,7 @@ def test_interrupted_handlers_leave_no_lost_or_partial_effects(
     delay, number = fault_seconds(0.01, 0.1), round(fault_seconds(60, 300))
     consumer = Consumer("kinds", topics=["accounts"], retry=Retry(1000, 0.05, 0.05))
     slow: set[str] = set()
-    limit = {"timeout_seconds": 0.5 + 10 * delay}  # ample for a few queries on a busy machine
+    limit = {"order": Order.ANY, "timeout_seconds": 0.5 + 10 * delay}  # ample for a few queries on a busy machine
 
     def steps(event: Envelope) -> list[str]:
         """Queries and their expected results. The first call of a slow event gets enough to time out."""

@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from consumer import Consumer
+from consumer import Consumer, Order
 from consumer.processing.outcomes import Outcome
 from outbox.embedded import ValkeyServer, redis_servers
 from outbox.telemetry import Claimed, Measurement
@@ -25,6 +25,15 @@ def site(database_url: str, redis_url: str, prefix: str) -> Iterator[StreamHarne
         yield StreamHarness(database_url, redis_url, prefix, stack)
 
 
+def begin(site: StreamHarness) -> None:
+    """Create the group, and let the consumer apply an event. A new one would not read a stream that lacks entries."""
+    worker = site.worker(wallet())
+    site.add(entry())
+    drain(worker, 1)
+    worker.close()
+    site.sql.execute("DELETE FROM public.effects")
+
+
 @pytest.mark.long
 @pytest.mark.parametrize("name", sorted(redis_servers()))
 def test_deliveries_deleted_while_pending_do_not_block_reclaiming(
@@ -32,8 +41,8 @@ def test_deliveries_deleted_while_pending_do_not_block_reclaiming(
 ) -> None:
     with ExitStack() as stack:
         site = StreamHarness(database_url, own_valkey(name).url, "", stack)
+        begin(site)
         ids = site.add(*(entry() for _ in range(50)))
-        site.redis.xgroup_create(site.key(), "ledger", "0")
         site.redis.xreadgroup("ledger", "crashed", {site.key(): ">"})
         site.redis.xtrim(site.key(), minid=ids[10], approximate=False)
         site.redis.xdel(site.key(), *ids[15:35])
@@ -51,8 +60,8 @@ def test_deliveries_deleted_while_pending_do_not_block_reclaiming(
 @pytest.mark.long
 def test_own_pending_deliveries_that_were_deleted_are_skipped(site: StreamHarness) -> None:
     """A previous process with the same name read five entries, of which two were then deleted."""
+    begin(site)
     ids = site.add(*(entry() for _ in range(5)))
-    site.redis.xgroup_create(site.key(), "ledger", "0")
     site.redis.xreadgroup("ledger", "stable", {site.key(): ">"})
     site.redis.xdel(site.key(), ids[0], ids[3])
     seen: list[Measurement] = []
@@ -76,7 +85,7 @@ def test_idle_deliveries_of_a_crashed_consumer_are_reclaimed(site: StreamHarness
     assert site.pending() == 3
     counts: list[int] = []
     consumer = Consumer("ledger", topics=[TOPIC])
-    consumer.on("credited")(lambda event, session: counts.append(event.delivery_count))
+    consumer.on("credited", order=Order.ANY)(lambda event, session: counts.append(event.delivery_count))
     before = site.redis.info("commandstats")
     drain(site.worker(consumer), 3)
     after = site.redis.info("commandstats")

@@ -449,7 +449,10 @@ def test_new_consumer_has_no_dead_letters_for_entries_it_never_receives(failover
     failover.fail_over()
     committed = failover.publish(Order.ANY, 2)
     failover.outbox.redis.xtrim(failover.outbox.key(), 1, approximate=False)
-    failover.worker().run_once()
+    worker = failover.worker()
+    worker.run_once()
+    failover.own.db.execute("DELETE FROM consumer_gaps")  # an operator accepts that it skips the trimmed events
+    failover.run(worker)
     assert (failover.effects(), failover.letters()) == (committed, [])
 
 

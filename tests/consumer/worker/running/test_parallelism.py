@@ -5,7 +5,7 @@ import time
 import pytest
 from sqlalchemy import text
 
-from consumer import Consumer
+from consumer import Consumer, Order
 from consumer.processing.processor import Processor
 from consumer.worker.running.parallelism import Parallelism
 from consumer.worker.running.pool import HandlerPool
@@ -58,7 +58,7 @@ def limited(monkeypatch):
 def crediting(gate):
     consumer = Consumer("ledger", topics=["accounts"])
 
-    @consumer.on("credited")
+    @consumer.on("credited", order=Order.ANY)
     def credit(event, session):
         gate.hold(event)
         session.execute(text("INSERT INTO effects (event_id) VALUES (:id)"), {"id": event.id})
@@ -97,7 +97,7 @@ def test_the_estimate_gets_the_times_of_each_chunk(harness, monkeypatch):
     recorded = []
     monkeypatch.setattr(Parallelism, "record", lambda _, *times: recorded.append(times))
     consumer = Consumer("ledger", topics=["accounts"])
-    consumer.on("credited")(lambda event, session: time.sleep(0.05))
+    consumer.on("credited", order=Order.ANY)(lambda event, session: time.sleep(0.05))
     harness.events(1)
     harness.start(consumer, concurrency=2)
     [(seconds, call_seconds, cpu_seconds, others)] = eventually(lambda: recorded)

@@ -6,7 +6,7 @@ import pytest
 import sqlalchemy
 from sqlalchemy.ext.asyncio import create_async_engine
 
-from consumer import Consumer
+from consumer import Consumer, Order
 from outbox.errors import TransportUnavailable
 from outbox.transport import Router
 from tests.support.waiting import eventually
@@ -122,7 +122,7 @@ def test_job_whose_commit_was_lost_is_not_acknowledged(harness):
 
 def test_only_worker_of_a_topic_keeps_stream_order(harness):
     gate, calls, consumer = harness.gate(), [], Consumer("ledger", topics=["accounts"])
-    consumer.on("credited")(
+    consumer.on("credited", order=Order.ANY)(
         lambda event, session: (calls.append(event.payload), event.payload == 3 and gate.hold(event))
     )
     harness.events(10)

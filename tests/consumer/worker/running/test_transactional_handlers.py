@@ -27,7 +27,7 @@ def gated(gate, **options):
         gate.hold(event)
         session.execute(INSERT, {"id": event.id})
 
-    consumer.on("quick")(lambda event, session: None)
+    consumer.on("quick", order=Order.ANY)(lambda event, session: None)
     return consumer
 
 
@@ -96,7 +96,7 @@ def test_versions_of_one_key_run_in_order_without_being_parked(harness):
 @pytest.mark.long
 def test_batch_handlers_get_batches(harness):
     consumer, sizes = Consumer("ledger", topics=["accounts"]), []
-    consumer.on_batch("credited")(lambda events, session: sizes.append(len(events)))
+    consumer.on_batch("credited", order=Order.ANY)(lambda events, session: sizes.append(len(events)))
     harness.events(1000)
     harness.start(consumer, concurrency=2)
     harness.applied(1000)
@@ -108,7 +108,7 @@ def test_batch_handlers_get_batches(harness):
 def test_failures_are_retried_and_each_effect_commits_once(harness):
     consumer, failed = Consumer("ledger", topics=["accounts"], retry=Retry(first_seconds=0.01)), set()
 
-    @consumer.on("credited")
+    @consumer.on("credited", order=Order.ANY)
     def credit(event, session):
         session.execute(INSERT, {"id": event.id})
         if event.payload % 3 == 0 and event.id not in failed:
@@ -125,7 +125,7 @@ def test_failures_are_retried_and_each_effect_commits_once(harness):
 def test_retry_that_outlasts_its_lease_causes_no_busy_loop(harness):
     gate, consumer = harness.gate(), Consumer("ledger", topics=["accounts"], retry=Retry(first_seconds=0.01))
     calls = itertools.count()
-    consumer.on("credited")(lambda event, session: gate.hold(event) if next(calls) else 1 / 0)
+    consumer.on("credited", order=Order.ANY)(lambda event, session: gate.hold(event) if next(calls) else 1 / 0)
     harness.events(1)
     transport = Router.from_url(harness.addresses["redis_url"], prefix=harness.addresses["key_prefix"])
     transport.read = read = mock.Mock(wraps=transport.read)
@@ -205,7 +205,7 @@ def test_slow_handlers_fail_readiness_only_when_they_fill_every_slot(harness):
 def test_suspected_poison_message_runs_alone(harness):
     consumer, running, company = Consumer("ledger", topics=["accounts"]), {}, []
 
-    @consumer.on("credited")
+    @consumer.on("credited", order=Order.ANY)
     def credit(event, session):
         running[event.id] = event.delivery_count
         if event.delivery_count > 2:
@@ -237,8 +237,8 @@ def test_retries_that_wait_behind_a_slow_one_keep_their_leases_without_concurren
     monkeypatch.setattr("consumer.worker.renewal._RENEWALS", 12_000)  # every 50 ms
     gate, consumer = harness.gate(), Consumer("ledger", topics=["accounts"])
     failing = Consumer("ledger", topics=["accounts"], retry=Retry(first_seconds=3600, longest_seconds=3600))
-    failing.on("credited")(lambda event, session: 1 / 0)
-    consumer.on("credited")(lambda event, session: gate.hold(event))
+    failing.on("credited", order=Order.ANY)(lambda event, session: 1 / 0)
+    consumer.on("credited", order=Order.ANY)(lambda event, session: gate.hold(event))
     harness.events(2)
     worker = harness.worker(failing)
     eventually(lambda: (worker.run_once(), harness.count("SELECT count(*) FROM message_failures") == 2)[1])

@@ -35,7 +35,9 @@ def test_concurrent_calls_are_isolated_only_after_a_second_crash(harness, earlie
     state.begin("dead")
     state.running(held[:2], concurrent=True)
     consumer, batches = Consumer("ledger", topics=["accounts"]), []
-    consumer.on_batch("credited")(lambda events, session: batches.append([event.delivery_count for event in events]))
+    consumer.on_batch("credited", order=Order.ANY)(
+        lambda events, session: batches.append([event.delivery_count for event in events])
+    )
     drain(harness.worker(consumer, crash_records=crash_records([state]), claim_seconds=600), 3)
     assert batches == expected
 
