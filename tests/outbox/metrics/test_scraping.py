@@ -39,7 +39,7 @@ Labels = frozenset[tuple[str, str]]
 #: The allowed labels and values. Any other might create a series per event, job, batch or process.
 BOUNDED = {
     "code": set(BY_HARM),
-    "condition": {"backfilling", "stalled", "skipped", "expired"},
+    "condition": {"backfilling", "stalled", "skipped", "expired", "needs_start"},
     "consumer": {"wallet", "mailer", "ledger", ""},
     "group": {"wallet", "mailer", "ledger"},
     "handler": {"paid", "send", "credited"},
