@@ -210,7 +210,9 @@ def _members(value: Any) -> Mapping[Any, Any]:
         return {field.name: getattr(value, field.name, None) for field in dataclasses.fields(value)}
     if is_pydantic(type(value)):
         names = [name for name, field in type(value).model_fields.items() if not field.exclude]
-        return {name: getattr(value, name, None) for name in names} | dict(value.model_extra or {})
+        loaded = vars(value)  # reading a deprecated field as an attribute would warn
+        fields = {name: loaded[name] if name in loaded else getattr(value, name, None) for name in names}
+        return fields | dict(value.model_extra or {})
     return {}
 
 

@@ -211,6 +211,8 @@ def test_error_about_an_unconverted_default_names_its_remedy(send, root):
 @BOTH_WAYS
 @pytest.mark.filterwarnings("error")
 def test_deprecated_field_causes_no_warning(send, root):
+    import sqlmodel  # noqa: F401 - once it is loaded, models are searched for its rows
+
     class Account(BaseModel):
         last: Credit = Field(Credit(), deprecated=True)
 

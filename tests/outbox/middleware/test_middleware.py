@@ -11,6 +11,7 @@ import flask
 import pytest
 from django.conf import settings
 from django.http import FileResponse, HttpRequest, StreamingHttpResponse
+from django.utils.functional import empty
 from fastapi import Depends, FastAPI, WebSocket
 from fastapi.testclient import TestClient
 
@@ -21,8 +22,10 @@ from outbox.middleware import ASGIMiddleware, DjangoMiddleware, WSGIMiddleware
 
 @pytest.fixture(autouse=True)
 def django_settings():
-    if not settings.configured:
-        settings.configure()
+    """The settings are unloaded afterwards, or later consumers would use them."""
+    settings.configure()
+    yield
+    settings._wrapped = empty
 
 
 def tenant():

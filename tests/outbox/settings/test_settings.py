@@ -372,7 +372,7 @@ def test_invalid_schema_names_are_rejected(name: Any) -> None:
         check_schema(name)
 
 
-@pytest.mark.parametrize("prefix", ["t{x}:", "{}", "a b", "a\n", "x" * 101, None])
+@pytest.mark.parametrize("prefix", ["t{x}:", "{}", "a b", "a\n", "x" * 101, 5])
 def test_jobs_reject_invalid_key_prefixes(prefix: Any) -> None:
     with pytest.raises(SettingsError, match="prefix: must match"):
         jobs.enqueue("redis://127.0.0.1:1", prefix=prefix)
