@@ -51,8 +51,8 @@ def hold(
     """
     flask = flask_in_request()
     # A request may share an application context that outlives it, and that context's teardown functions may commit.
-    flask.request_tearing_down.connect(_end_request)
-    flask.appcontext_tearing_down.connect(_end_request)
+    flask.request_tearing_down.connect(_end_request, weak=False)
+    flask.appcontext_tearing_down.connect(_end_request, weak=False)
     flask.g.setdefault(_SESSIONS, set()).add(session)
     if session not in _by_session:
         _by_session[session] = _HeldCalls(session)
