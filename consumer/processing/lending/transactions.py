@@ -314,7 +314,8 @@ class WorkerTransactions(Transactions):
                 return _insert_result(self._call(driver.send_for_results, *script))
             rows = self._call(driver.send, *script)
         except psycopg.Error as error:
-            if opening and driver.is_in_transaction and errors.sqlstate(error) not in _RELEASE_ERRORS:
+            may_follow_commit = bool(opening or self._changes.resets)
+            if may_follow_commit and driver.is_in_transaction and errors.sqlstate(error) not in _RELEASE_ERRORS:
                 self._release(discard=True)  # drivers do not say which statement failed, so the commit is in doubt
             raise
         return InsertResult(rows) if opening else None

@@ -1,11 +1,14 @@
 """An event finds a Django connection as a request would: without the session state of the previous one."""
 
+from contextlib import suppress
+
 import pytest
 from asgiref.sync import sync_to_async
-from django.db import connection, connections, transaction
+from django.db import DatabaseError, connection, connections, transaction
 from django.db.backends.signals import connection_created
 
 from consumer import Consumer
+from consumer.processing.lending.transactions import WorkerTransactions
 from consumer.processing.sql.text import parse
 from tests.consumer.processing.application import Application, run
 
@@ -167,6 +170,21 @@ def test_failure_of_the_next_event_does_not_bring_a_setting_back(site):
     handlers = executing(SET_PATH), lambda event: 1 / 0, lambda event: seen.append(execute(STATE))
     assert run(site, new_consumer(), *handlers) == ["applied", "retry", "applied"]
     assert seen == [before]
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("is_next_prepared", [True, False], ids=["before_an_event", "before_a_batch_or_retry"])
+def test_reset_that_fails_after_the_commit_does_not_fail_the_event(site, monkeypatch, is_next_prepared):
+    if not is_next_prepared:
+        monkeypatch.setattr(WorkerTransactions, "_opening", lambda *_: [])
+
+    def try_setting(event):
+        execute("INSERT INTO notes (body) VALUES ('a')")
+        with suppress(DatabaseError), transaction.atomic():
+            execute("SET max_connections = 1")  # its RESET is refused too
+
+    assert run(site, new_consumer(), try_setting, lambda event: None) == ["applied", "applied"]
+    assert site.column("SELECT body FROM notes") == ["a"]
 
 
 @pytest.fixture
