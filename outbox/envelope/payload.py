@@ -21,7 +21,7 @@ import msgspec
 from outbox.envelope import pydantic_json
 from outbox.envelope.size import COLLECTIONS, UNIT, Budget, check_size
 from outbox.envelope.unset_fields import encode_marked
-from outbox.envelope.validation import short_repr
+from outbox.envelope.validation import MAX_INTEGER_BITS, short_repr
 from outbox.errors import InvalidEvent
 
 #: A tuple, because building `a | b` for every event costs more than the `isinstance` call.
@@ -94,7 +94,6 @@ _FALLBACK_DECODER: Final = json.JSONDecoder(parse_constant=_reject_constant, par
 
 
 _MAX_DEPTH = 64
-_MAX_INTEGER_BITS = 13_288  #: 4,000 digits; Python's default limit for reading them is 4,300
 #: Types that msgspec passes through, so that `_to_json` validates them and reports their path.
 _LEAVES = (*WRITTEN_AS_TEXT, *BYTES_TYPES)
 #: Standard types that pydantic reads from their text.
@@ -119,7 +118,7 @@ def _to_json(value: Any, path: str, depth: int, budget: Budget) -> Any:
     if kind is bool or value is None:
         return value
     if isinstance(value, int) and not isinstance(value, enum.Enum):
-        if value.bit_length() > _MAX_INTEGER_BITS:
+        if value.bit_length() > MAX_INTEGER_BITS:
             raise InvalidEvent(path, "has more than 4,000 digits, which exceeds the limit for parsing integers")
         return int(value)
     if kind is float:

@@ -210,9 +210,7 @@ def _members(value: Any) -> Mapping[Any, Any]:
         return {field.name: getattr(value, field.name, None) for field in dataclasses.fields(value)}
     if is_pydantic(type(value)):
         names = [name for name, field in type(value).model_fields.items() if not field.exclude]
-        loaded = vars(value)  # reading a deprecated field as an attribute would warn
-        fields = {name: loaded[name] if name in loaded else getattr(value, name, None) for name in names}
-        return fields | dict(value.model_extra or {})
+        return {name: field_value(value, name) for name in names} | dict(value.model_extra or {})
     return {}
 
 

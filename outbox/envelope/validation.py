@@ -19,7 +19,7 @@ MAX_HEADER_BYTES: Final = 1024
 DEFAULT_MAX_PAYLOAD_BYTES: Final = 1_048_576
 MAX_VERSION: Final = 2**63 - 1
 #: 4,000 digits. Converting an integer to text takes quadratic time, and Python refuses it above 4,300 digits.
-_MAX_INTEGER_BITS: Final = 13_288
+MAX_INTEGER_BITS: Final = 13_288
 
 #: One pattern for names that become part of a Redis key: no braces (hash tags), colons (lanes), spaces or controls.
 TOPIC_PATTERN: Final = r"[A-Za-z0-9][A-Za-z0-9._/-]{0,199}"
@@ -111,7 +111,7 @@ class _ShortRepr(reprlib.Repr):
         self.maxother = 80
 
     def repr_int(self, x: int, level: int) -> str:
-        if x.bit_length() > _MAX_INTEGER_BITS:
+        if x.bit_length() > MAX_INTEGER_BITS:
             return "<an integer of more than 4,000 digits>"
         return super().repr_int(x, level)
 
@@ -130,7 +130,7 @@ def key_text(key: Any, field: str = "key", error: type[InvalidEvent | InvalidKey
     if type(key) is str or isinstance(key, uuid.UUID):
         return str(key)
     if isinstance(key, int) and not isinstance(key, bool):
-        if key.bit_length() > _MAX_INTEGER_BITS:
+        if key.bit_length() > MAX_INTEGER_BITS:
             raise error(field, "is too long: it has more than 4,000 digits")
         return str(Decimal(key))  # str() would use an enum's name
     return key
