@@ -19,6 +19,7 @@ from consumer.django.checks import check_driver, check_setting
 from consumer.django.task_privileges import close_task_tables
 from outbox.postgres import drivers
 from outbox.postgres import schema as schemas
+from outbox.settings.application import configured_schema
 from outbox.test_runners.django_flush import extend_flush_in_tests
 
 
@@ -89,7 +90,7 @@ def _check_recorded_tables(using: str, plan: Sequence[object] | None = None, **_
     from outbox.diagnostics.judge.tables import table_problems
     from outbox.store.recorded_tables import maintain_visible, recorded_tables
 
-    schema = configuration.schema("OUTBOX_SCHEMA")
+    schema = configured_schema("OUTBOX_SCHEMA")
     tables = recorded_tables(connections[using], schema)
     if tables:
         maintain_visible(connections[using], schema)

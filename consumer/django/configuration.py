@@ -13,7 +13,6 @@ from django.db import DEFAULT_DB_ALIAS, connections, router
 from django.utils.module_loading import import_string
 
 from outbox.errors import SettingsError
-from outbox.settings.application import configured_schema
 
 _LABEL = "outbox_consumer"
 #: Passes `database` to commands, which do not load the apps and routers that may choose it.
@@ -54,11 +53,6 @@ def variables() -> dict[str, str]:
 def _text(value: object) -> str:
     """Format a value. A float gets nine decimals, because a setting rejects the text ``1.125`` as ambiguous."""
     return f"{value:.9f}" if isinstance(value, float) else str(value)
-
-
-def schema(variable: str) -> str:
-    """Return the value of ``OUTBOX_SCHEMA`` or ``CONSUMER_SCHEMA``."""
-    return configured_schema(variable)
 
 
 def database_url() -> str:

@@ -17,6 +17,7 @@ from django.utils.module_loading import import_string
 from consumer.django import configuration
 from consumer.django.framework import InvalidTask, Task, TaskError, TaskResult, TaskResultStatus
 from consumer.django.models import TaskAttempt, TaskCall
+from outbox.settings.application import configured_schema
 
 _Row = TypeVar("_Row", TaskCall, TaskAttempt)
 
@@ -98,7 +99,7 @@ def _is_cancelled(call: TaskCall) -> bool:
     connection = connections[configuration.database()]
     if connection.vendor != "postgresql":
         return False
-    ledger = f'"{configuration.schema("CONSUMER_SCHEMA")}".processed_messages'
+    ledger = f'"{configured_schema("CONSUMER_SCHEMA")}".processed_messages'
     with connection.cursor() as cursor:
         cursor.execute(
             f"SELECT 1 FROM {ledger} WHERE consumer = %s AND event_id = %s AND outcome = 'cancelled'",  # noqa: S608 - checked

@@ -11,9 +11,9 @@ from typing import Any, Final
 
 from psycopg import sql
 
-from consumer.django import configuration
 from outbox.postgres.implicit_grants import MAIN_TABLES, TASK_TABLES, grants_clause
 from outbox.postgres.schema import do_block
+from outbox.settings.application import configured_schema
 
 _SCHEMA: Final = """
     SELECT nspname::text FROM pg_catalog.pg_class c JOIN pg_catalog.pg_namespace n ON n.oid = relnamespace
@@ -55,9 +55,9 @@ def close_task_tables(connection: Any) -> None:
         for (schema,) in cursor.fetchall():
             block = sql.SQL(_CLOSE).format(
                 grants=grants_clause("consumer", schema, [TASK_TABLES]),
-                outbox_schema=configuration.schema("OUTBOX_SCHEMA"),
+                outbox_schema=configured_schema("OUTBOX_SCHEMA"),
                 outbox=MAIN_TABLES["outbox"],
-                consumer_schema=configuration.schema("CONSUMER_SCHEMA"),
+                consumer_schema=configured_schema("CONSUMER_SCHEMA"),
                 ledger=MAIN_TABLES["consumer"],
             )
             cursor.execute(do_block(block.as_string(None)))
