@@ -186,12 +186,14 @@ def place_call(
     session = caller()
     joins = _awaits_commit(session)
     may_have_written = not joins and _has_written_or_locked(session)
-    if may_have_written:  # a request that has only locked a row need not commit
-        joins = bool(flushed_engines(session)) or not _may_write_in_request(session)
+    can_wait = not joins and _may_write_in_request(session)
+    # Unless an object was saved, the transaction may only have locked a row, and a request need not commit that.
+    if may_have_written and (flushed_engines(session) or not can_wait):
+        joins = True
     if joins:
         held_calls.join_transaction(session)  # they are earlier
         join(caller)
-    elif _may_write_in_request(session):
+    elif can_wait:
         JobWriter().check(job)
         held_calls.hold(session, join, prepare_alone(session), may_have_written=may_have_written)
     else:

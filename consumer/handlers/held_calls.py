@@ -1,4 +1,4 @@
-"""Hold the calls of ``delay`` that precede a Flask request's first write, until it is known whether the request writes.
+"""Hold the calls of ``delay`` in a Flask request, until it is known whether the request writes.
 
 A held call is in memory only, and has one of three ends:
 

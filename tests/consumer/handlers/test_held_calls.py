@@ -12,7 +12,7 @@ from sqlalchemy.orm import registry, scoped_session, sessionmaker
 
 from consumer import Consumer
 from consumer.testing import eager
-from outbox import InvalidEvent, context
+from outbox import InvalidEvent, SchemaError, context
 from outbox.envelope import decode_json
 from tests.support.drivers import dialect
 
@@ -199,6 +199,16 @@ def test_call_shares_the_fate_of_the_requests_writes(database_url, db, mode, ste
 def test_call_commits_in_the_transaction_of_the_write(shop, db):
     shop.request("delay change commit")
     assert db.execute("SELECT outbox.xmin = orders.xmin FROM outbox, orders").fetchall() == [(True,)]
+
+
+def test_request_fails_if_its_call_cannot_be_recorded_at_its_end(shop, db):
+    db.execute("ALTER TABLE outbox RENAME TO moved")
+    try:
+        with pytest.raises(SchemaError):  # the server responds with 500
+            shop.request("read delay")
+    finally:
+        db.execute("ALTER TABLE moved RENAME TO outbox")
+    assert (shop.request("change commit"), shop.calls()) == (200, [])
 
 
 def test_commit_after_a_failed_write_records_no_call(shop):
