@@ -62,6 +62,11 @@ def gap_findings(services: Services, consumer):
     return [each for each in examine(consumer, settings) if each.code == "consumer-gap" and each.level != "ok"]
 
 
+def age_events():
+    """Let the events so far precede a start time. A delayed request of the relay makes one appear that much newer."""
+    time.sleep(2)
+
+
 def readiness_problem(worker):
     return worker._subscription.problem
 
@@ -73,7 +78,7 @@ def test_topic_waits_until_start_is_stated(services, start, order, concurrency):
     services.stop(other)
     old += services.outbox.write(2, key="k")  # these stay in Redis
     drain(services.relay)
-    time.sleep(2)  # a delayed request of the relay makes an event appear that much newer
+    age_events()
     worker = services.start(late(order=order), concurrency=concurrency)
     new = services.outbox.write(2, key="k")
     await_refusal(services)
@@ -131,7 +136,7 @@ def test_other_topics_of_an_existing_consumer_keep_running(services):
 @pytest.mark.parametrize("is_flushed", [False, True])
 def test_wait_survives_restarts_and_loses_nothing(services, start, is_flushed):
     old, _ = publish_and_trim(services)
-    time.sleep(2)
+    age_events()
     new = []
     for _ in range(2):
         worker = services.start(late())
@@ -152,7 +157,7 @@ def test_waiting_workers_follow_the_one_that_states_latest(services):
     services.stop(other)
     services.outbox.write(2)
     drain(services.relay)
-    time.sleep(2)
+    age_events()
     workers = [services.start(late()), services.start(late())]
     new = services.outbox.write(2)
     await_refusal(services)
