@@ -258,7 +258,7 @@ CREATE TABLE entity_versions (
     skipped       int8multirange,        -- for `Order.NEXT`, the versions that an operator skipped
     reused_at     timestamptz,           -- when a reuse that left no dead letter was recorded; a later event clears it
     reused_version bigint,               -- the version of the event that was recorded at `reused_at`
-    state_digest  bigint,                -- for `Order.LATEST`, a digest of the ID, type and payload of `event_id`
+    state_digest  bigint,                -- for `Order.LATEST`, a digest of that event's ID, type, payload and scope
     CONSTRAINT entity_versions_pkey PRIMARY KEY (consumer, topic, type, key)
 );
 
