@@ -69,7 +69,8 @@ class ConsumerSettings(Settings):
     # --- Failures
 
     #: Maximum deliveries of an event that repeatedly crashes its process (including kills and out-of-memory) or loses
-    #: its PostgreSQL connection, before it is dead-lettered. From the third delivery it runs in isolation. Default 5.
+    #: its PostgreSQL connection, before it is dead-lettered. A kill after SIGTERM does not count. From the third
+    #: delivery the event runs in isolation. Default 5.
     max_deliveries: int = Field(default=5, ge=1, le=1000)
     #: Seconds that an event without a handler is parked, for example during a deployment, before it is dead-lettered.
     #: Must not exceed the ledger retention. Default 3600.

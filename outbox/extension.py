@@ -9,14 +9,16 @@ import functools
 import importlib.metadata
 import threading
 import uuid
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from datetime import datetime
 from typing import Any, Protocol
 
 from psycopg import Connection
 
+from outbox.envelope.context import CONTEXT_HEADER
 from outbox.envelope.event_type import EventType
+from outbox.envelope.scope import names_scope
 from outbox.errors import SettingsError
 from outbox.loggers import Logger
 from outbox.settings import DashboardSettings
@@ -33,6 +35,23 @@ class LedgerRow:
     consumer: str
     outcome: str
     processed_at: datetime
+
+
+@dataclass(frozen=True, slots=True)
+class ReplacedCall:
+    """A unique call that its consumer will skip, and has not yet recorded in the ledger.
+
+    Attributes:
+        has_scope: Whether the call was stored with a scope.
+    """
+
+    consumer: str
+    has_scope: bool
+
+    def applies_to(self, fields: Mapping[bytes, bytes]) -> bool:
+        """Return whether the job with these fields is merged. It is not if release 0.8.0 omitted its scope."""
+        listed = fields.get(CONTEXT_HEADER.encode(), b"").decode(errors="replace")
+        return self.has_scope == names_scope(listed)
 
 
 @dataclass(frozen=True, slots=True)
@@ -123,6 +142,7 @@ class EventRecords:
     dead: dict[uuid.UUID, list[FailureRecord]]
     waiting: dict[uuid.UUID, list[FailureRecord]]
     history: dict[uuid.UUID, list[PastFailure]]
+    replaced: dict[uuid.UUID, list[ReplacedCall]]
     versions: list[KeyVersion]
 
 

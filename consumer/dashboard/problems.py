@@ -73,7 +73,7 @@ def links(problem: Finding) -> dict[str, str]:
 def _subject_links(problem: Finding) -> dict[str, str]:
     code, name = problem.code, problem.consumer
     queues = [queue_of(topic) for topic in problem.topics if is_queue(topic)]
-    if code in ("schedule-blocked", "schedule-overdue") and name:
+    if code in ("schedule-ahead", "schedule-blocked", "schedule-overdue") and name:
         return {f"Schedules of {name}": url_for("consumers.consumer", name=name, _anchor="schedules")}
     if queues and (code in _JOB_STATUSES or not name):
         status = _JOB_STATUSES.get(code, "ready")

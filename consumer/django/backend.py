@@ -6,6 +6,7 @@ import inspect
 import json
 import uuid
 from contextlib import nullcontext
+from datetime import datetime, timedelta
 from typing import TYPE_CHECKING, Any
 
 from django.apps import apps
@@ -54,7 +55,7 @@ class TaskBackend(BaseTaskBackend):
         _check_arguments(task, args, kwargs)
         _refuse_oversized(args, kwargs)
         arguments = {"args": normalize_json(args), "kwargs": normalize_json(kwargs)}
-        run_at = task.run_after and task.run_after.astimezone()  # without USE_TZ, it is naive local time
+        run_at = task.run_after and _as_aware(task.run_after)
         priority: Priority = "high" if task.priority > 0 else "low" if task.priority < 0 else "normal"
         job = Job(queue=task.queue_name, type=task.module_path, payload=arguments, run_at=run_at, priority=priority)
         call = TaskCall(
@@ -121,6 +122,15 @@ def _refuse_oversized(args: Any, kwargs: Any) -> None:
     if is_oversized([args, kwargs], DEFAULT_MAX_PAYLOAD_BYTES):
         rule = f"has more than the limit of {DEFAULT_MAX_PAYLOAD_BYTES} bytes; store the data and pass its ID"
         raise InvalidEvent("payload", rule)
+
+
+def _as_aware(time: datetime) -> datetime:
+    """Add the local offset to a naive time, which Django uses without ``USE_TZ``."""
+    if timezone.is_aware(time):
+        return time
+    margin = timedelta(days=2)  # `astimezone` also converts the adjacent days, which must exist
+    nearest = min(max(time, datetime.min + margin), datetime.max - margin)
+    return nearest.astimezone() + (time - nearest)
 
 
 def _check_arguments(task: Task[Any, Any], args: Any, kwargs: Any) -> None:

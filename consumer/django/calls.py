@@ -77,8 +77,9 @@ _FAILED = """
 def read_calls(connection: Connection, ids: Sequence[uuid.UUID]) -> dict[uuid.UUID, tuple[TaskCall, list[TaskAttempt]]]:
     """Return the calls and their attempts. Unlike the ORM, this needs no new connection for each fetch."""
     statement = """
-        SELECT c.id, path, backend, queue_name, priority, run_after, arguments, enqueued_at, finished_at,
-               a.id, c.id, worker, started_at, error_class, traceback
+        SELECT c.id, path, backend, queue_name, priority,
+               run_after AT TIME ZONE 'UTC',  -- in the session's time zone, it can be outside the years 1 to 9999
+               arguments, enqueued_at, finished_at, a.id, c.id, worker, started_at, error_class, traceback
         FROM outbox_consumer_taskcall c LEFT JOIN outbox_consumer_taskattempt a ON call_id = c.id
         WHERE c.id = ANY (%s::uuid[]) ORDER BY a.id
     """
@@ -252,6 +253,7 @@ def _text(time: datetime) -> str:
 
 
 def _as_in_orm(time: datetime) -> datetime:
+    time = time.replace(tzinfo=time.tzinfo or UTC)
     return time.astimezone(UTC) if settings.USE_TZ else time.astimezone().replace(tzinfo=None)
 
 

@@ -7,6 +7,7 @@
 * `table`: its handlers by event type.
 * `tasks`, `arguments`: functions registered with `Consumer.task`, and their arguments as payloads.
 * `tags`: the JSON form of arguments whose types plain JSON would lose.
+* `time_zones`: the zones of their datetimes.
 * `enqueueing`, `held_calls`, `separate_commit`: the recording of their calls.
 * `options`: `Order`, `Retry` and `Execute`.
 * `retry_later`: `RetryLater`.

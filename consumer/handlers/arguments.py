@@ -2,7 +2,8 @@
 
 An argument is plain JSON if its annotation restores it from that. Any other is written with `tags`, and listed in the
 member ``$tagged``. No parameter can have this name, so plain data is never read as a tag, and a worker that does not
-know tags dead-letters the job.
+know tags dead-letters the job. The entries of `time_zones` are listed there too, because that is the only place where
+a worker of 0.8.0 ignores what it does not know.
 
 Pydantic's constraints on a parameter are checked at the call only, so a job that was accepted stays readable.
 """
@@ -13,7 +14,7 @@ import inspect
 import typing
 from collections.abc import Callable, Collection, Iterable, Mapping
 from contextlib import suppress
-from datetime import date, datetime
+from datetime import date, datetime, time
 from types import UnionType
 from typing import Any
 
@@ -25,6 +26,7 @@ from pydantic_core import SchemaError
 
 from consumer.handlers.signatures import resolve_annotation, signature_of
 from consumer.handlers.tags import MIN_TAG_BYTES, TEXT_TYPES, Tagger, untag
+from consumer.handlers.time_zones import may_have_zones, restore_zones, zone_entries
 from outbox.envelope import Job, decode_json
 from outbox.envelope.comparison import check_equal
 from outbox.envelope.events import payload_size, with_payload
@@ -115,8 +117,9 @@ class Arguments(Payload):
         job = None
         with suppress(InvalidEvent):  # an error that tags do not resolve is raised again below
             job = Job(payload=given, **fields)
-            self.check(given, job.data)
-            return job
+            times = self.check(given, job.data)
+            if not (times and may_have_zones(times) and zone_entries(given)):
+                return job
         tagger = Tagger(check_size(given, "payload"))
         plain = _MEMBERS.decode(job.data) if job else _encodable_members(given)
         names = [name for name, value in given.items() if not self._is_plain(name, value, plain.get(name))]
@@ -129,14 +132,17 @@ class Arguments(Payload):
                 plain |= _encodable_members({name: given[name]}, is_typed=True)
                 if not self._is_plain(name, given[name], plain.get(name)):
                     raise
-        tagged[_TAGGED] = list(tagged)
+        tagged[_TAGGED] = [*tagged, *zone_entries(given)]
         members = LOSSLESS.decode(msgspec.json.encode({**given, **plain, **tagged}))
         job = with_payload(Job(payload=None, **fields), {**given, **tagged}, encode_marked(given, members))
         self.check(given, job.data)
         return job
 
-    def check(self, given: Mapping[str, Any], data: bytes) -> None:
+    def check(self, given: Mapping[str, Any], data: bytes) -> list[datetime | time]:
         """Verify that a worker would decode `data`, the encoding of `given`, to equal values.
+
+        Returns:
+            The datetimes and times that `check_equal` has found.
 
         Raises:
             InvalidEvent: A value does not match its annotation, or would arrive as a different one.
@@ -148,8 +154,10 @@ class Arguments(Payload):
                     constraints.convert(value, f"payload.{name}")
         except PayloadMismatch as error:
             raise InvalidEvent(error.field, error.rule) from None
+        times = []
         for name, value in given.items():
-            check_equal(value, received[name], f"payload.{name}")
+            times += check_equal(value, received[name], f"payload.{name}")
+        return times
 
     def call(self, function: Callable[..., Any], values: dict[str, Any]) -> Any:
         """Call `function` with a payload that `typed` has converted."""
@@ -192,6 +200,8 @@ class Arguments(Payload):
                 values[name] = read(bytes(member))
             except PayloadMismatch as error:
                 raise PayloadMismatch(error.field.replace("payload", f"payload.{name}", 1), error.rule) from None
+        if entries := tagged - members.keys():
+            restore_zones(values, entries)
         return values
 
 

@@ -35,6 +35,7 @@ class Definition:
         self.handler_table = HandlerTable(name, topics)  # internal
         self.dead_callback: DeadCallback | None = None
         self.schedules: list[Schedule] = []
+        self.stated_types: set[str] = set()  # internal: those passed to `task` or `periodic` as ``type``
         self.copies: list[KeptCopy] = []  # internal
 
     @property

@@ -57,6 +57,8 @@ def task_decorator(
             consumer, "job", name, retry, timeout_seconds, transaction=in_transaction, payload=task.arguments
         )
         add(task.handler)
+        if type is not None:
+            consumer.stated_types.add(type)
         return task
 
     return register
@@ -98,6 +100,8 @@ def periodic_decorator(
             )
             add(accepting_job(function))
         consumer.schedules.append(Schedule(name, QUEUE_PREFIX + (task.queue if task else own_queue), rule, catch_up))
+        if type is not None:
+            consumer.stated_types.add(type)
         return function
 
     return register

@@ -55,6 +55,8 @@ class Execute:
 class Retry:
     """The retry policy for failed attempts. Delays use PostgreSQL's clock.
 
+    An exception group is classified by the exceptions in it. If they disagree, a retry takes precedence.
+
     Args:
         attempts: Failed attempts after which an event is dead-lettered.
         first_seconds: Delay after the first failure. It doubles with each failure. Jitter shortens it by up to 25%, to

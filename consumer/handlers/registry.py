@@ -343,7 +343,8 @@ class Consumer(Definition):
             timezone: The time zone of `cron`, as a name or any tzinfo. Default: UTC.
             every: Instead of `cron`: an interval of at least a second, counted from the Unix epoch.
             catch_up: Run every missed tick, oldest first and one at a time, instead of only the latest.
-            type: The job type, which identifies the schedule. Default: the function's name.
+            type: The job type, which identifies the schedule. Default: the function's name. After you rename the
+                function, a worker does not start until this states the old name or the new one.
             queue: Default: the consumer's first queue.
             transaction: As for `job`, but the default is True if the consumer has ``database``.
 

@@ -34,11 +34,15 @@ class RetryLater(Exception):
 
 
 def requested_delay(error: BaseException) -> float | None:
-    """Return the delay of a `RetryLater`, or the longest in a group that has nothing else. Otherwise return None."""
-    if isinstance(error, BaseExceptionGroup):  # from asyncio.TaskGroup
-        delays = [requested_delay(member) for member in error.exceptions]
-        return None if None in delays else max(delay or 0.0 for delay in delays)
-    return error.seconds if isinstance(error, RetryLater) else None
+    """Return the delay of a `RetryLater`, or the longest in a group. Otherwise return None."""
+    return max((leaf.seconds for leaf in leaves(error) if isinstance(leaf, RetryLater)), default=None)
+
+
+def leaves(error: BaseException) -> list[BaseException]:
+    """Return the errors in an exception group and its nested groups, or else the error itself."""
+    if isinstance(error, BaseExceptionGroup):
+        return [leaf for member in error.exceptions for leaf in leaves(member)]
+    return [error]
 
 
 def _parse_delay(given: object) -> float:

@@ -19,6 +19,7 @@
 * `pauses`: consumers that an operator has paused (``consumer_pauses``).
 * `polls`: whether a worker's periodic statements can find anything.
 * `schedules`: the progress of periodic jobs (``consumer_schedules``).
+* `schedule_runs`: the order in which their runs are leased.
 * `admission`: tasks that are unique or expire (``consumer_unique_calls``).
 * `session`: settings and identity of the database session.
 * `catalog`: the application's deferrable constraints and writing functions, and a worker's cache of them.

@@ -6,8 +6,11 @@ key's next call finds it in the partial index.
 
 Invariants:
 
-* A call is superseded only by a waiting call, in a statement that sees both. The call that runs therefore starts after
-  every call that it replaces has committed. No clocks are compared.
+* A call that has ``run_at`` or has started is replaced once a later call of its key, its *successor*, has committed.
+  How the successor ends does not matter: its row stays in the index until its predecessors are superseded or finished,
+  or another row takes its place.
+* A call supersedes others only until it starts, in a statement that sees both. The call that runs therefore starts
+  after every call that it replaces has committed. No clocks are compared.
 * Once a call has started, no call of its key that started earlier is admitted again, unless it is a requeued dead
   letter. Such a call may still be running, so only its own next admission makes it stale in the ledger.
 * A superseded or expired job has a ``stale`` ledger row, so it stays a duplicate if Redis loses data. A
@@ -18,6 +21,8 @@ Invariants:
   is the case for a call with a scope if either its producer or its worker is of release 0.8.0.
 * Producers only insert, and their rows never conflict, so they wait for nobody. Workers take turns per key.
 """
+
+# ruff: noqa: S608 - only constant SQL fragments are interpolated; values are parameters
 
 from __future__ import annotations
 
@@ -74,6 +79,46 @@ def insert_call(schema: str) -> str:
     return qualify(schema, statement)
 
 
+def _calls_of_key(key: str, own_id: str) -> str:
+    """Return a query for a key's other calls in the partial index. `key` is SQL for a consumer, a type and a key."""
+    return f"""
+        SELECT job_id, position, run_at,
+            (SELECT bool_or(state <> 'waiting') FROM {{consumer_unique_calls}} same
+                WHERE same.consumer = c.consumer AND same.job_id = c.job_id) AS has_started,
+            coalesce((SELECT outcome FROM {{processed_messages}} p
+                WHERE p.consumer = c.consumer AND event_id = c.job_id), 'waiting') AS outcome
+        FROM {{consumer_unique_calls}} c
+        WHERE (consumer, type, key) = ({key}) AND state = 'waiting' AND job_id <> {own_id}
+            AND position = (  -- a job ID that was enqueued again is not another call
+                SELECT min(position) FROM {{consumer_unique_calls}} same
+                WHERE same.consumer = c.consumer AND same.job_id = c.job_id)
+        ORDER BY position
+    """
+
+
+#: True if the call ``own`` has a successor among ``calls``, and otherwise NULL.
+_HAS_SUCCESSOR = """
+    SELECT true FROM calls
+    WHERE position > own.position AND NOT has_started
+        AND calls.outcome NOT IN ('applied', 'stale')  -- these repeat the ID of a purged call
+    ORDER BY position LIMIT 1
+"""
+#: The replaced calls among ``ids`` that have no ledger row yet: the ID, and the fields of a `ReplacedCall`.
+REPLACED_CALLS: Final = f"""
+    SELECT job_id, consumer, strpos(key, chr(9)) > 0 FROM (
+        SELECT consumer, job_id, min(type) AS type, min(key) AS key, min(position) AS position,
+            bool_and(run_at IS NOT NULL AND state = 'waiting') AS debounces,
+            bool_or(state = 'superseded') AS is_superseded
+        FROM {{consumer_unique_calls}} WHERE consumer = ANY (%(consumers)s) AND job_id = ANY (%(ids)s::uuid[])
+        GROUP BY consumer, job_id HAVING count(DISTINCT (type, key)) = 1
+    ) AS own
+    WHERE (SELECT outcome FROM {{processed_messages}} WHERE consumer = own.consumer AND event_id = own.job_id) IS NULL
+        AND (is_superseded OR debounces AND (
+            WITH calls AS NOT MATERIALIZED ({_calls_of_key("own.consumer, own.type, own.key", "own.job_id")})
+            {_HAS_SUCCESSOR}))
+"""
+
+
 class Admission(ConsumerQueries):
     """The calls of one consumer's tasks. Every method is idempotent, and needs a connection in autocommit mode."""
 
@@ -86,18 +131,7 @@ class Admission(ConsumerQueries):
         SET LOCAL enable_sort = off;
         SELECT pg_advisory_xact_lock(%(lock)s::bigint);
         WITH calls AS NOT MATERIALIZED (
-            SELECT job_id, position, expires_at,
-                (SELECT bool_or(state <> 'waiting') FROM {consumer_unique_calls} same
-                    WHERE same.consumer = c.consumer AND same.job_id = c.job_id) AS has_started,
-                coalesce((SELECT outcome FROM {processed_messages} p
-                    WHERE p.consumer = c.consumer AND event_id = c.job_id), 'waiting') AS outcome
-            FROM {consumer_unique_calls} c
-            WHERE consumer = %(consumer)s AND type = %(type)s AND key = %(key)s AND state = 'waiting'
-                AND job_id <> %(id)s
-                AND position = (  -- a job ID that was enqueued again is not another call
-                    SELECT min(position) FROM {consumer_unique_calls} same
-                    WHERE same.consumer = c.consumer AND same.job_id = c.job_id)
-            ORDER BY position
+            CALLS_OF_KEY
         ), own AS MATERIALIZED (
             SELECT min(position) AS position, max(run_at) AS run_at,
                 bool_and(type = %(type)s AND key = %(key)s) AS has_key,
@@ -109,19 +143,21 @@ class Admission(ConsumerQueries):
                 WHEN %(expires)s::timestamptz <= clock_timestamp() THEN 'expired'
                 WHEN own.is_superseded THEN 'superseded'
                 WHEN own.has_key IS NOT TRUE THEN 'runs alone'
-                WHEN (%(debounces)s OR own.has_started) AND (
-                    SELECT true FROM calls
-                    WHERE position > own.position AND NOT has_started AND calls.outcome = 'waiting'
-                        AND coalesce(expires_at > (SELECT clock_timestamp()), true)
-                    ORDER BY position LIMIT 1) THEN 'superseded'
+                WHEN (%(debounces)s OR own.has_started) AND (HAS_SUCCESSOR) THEN 'superseded'
                 WHEN own.has_started THEN 'runs alone'
                 ELSE 'starts'
             END AS decision, outcome
             FROM own LEFT JOIN {processed_messages} p ON p.consumer = %(consumer)s AND event_id = %(id)s
+        ), replaced AS (
+            SELECT * FROM calls WHERE (SELECT decision = 'starts' FROM decided)
+            UNION ALL  -- an expired call leaves the index, where its predecessors would have found it
+            SELECT * FROM calls
+            WHERE (SELECT decision = 'expired' AND has_key AND NOT (has_started OR is_superseded) FROM own, decided)
+                AND position < (SELECT position FROM own) AND (run_at IS NOT NULL OR has_started)
         ), others AS MATERIALIZED (
             SELECT *, (SELECT id FROM {message_failures}
-                WHERE has_started AND consumer = {opaque_consumer} AND event_id = calls.job_id) AS retry_id
-            FROM calls WHERE (SELECT decision = 'starts' FROM decided)
+                WHERE has_started AND consumer = {opaque_consumer} AND event_id = replaced.job_id) AS retry_id
+            FROM replaced
         ), dropped AS MATERIALIZED (  -- a call that has started stays in the index, until a success follows its failure
             SELECT %(id)s::uuid AS job_id, false AS may_be_running, has_started OR is_superseded AS stays_indexed
             FROM own, decided WHERE decision IN ('expired', 'superseded')
@@ -160,6 +196,8 @@ class Admission(ConsumerQueries):
             EXISTS (SELECT FROM {message_failures} WHERE consumer = {opaque_consumer} AND event_id = %(id)s)
         FROM own, decided
     """
+    _ADMIT = _ADMIT.replace("CALLS_OF_KEY", _calls_of_key("%(consumer)s, %(type)s, %(key)s", "%(id)s"))
+    _ADMIT = _ADMIT.replace("HAS_SUCCESSOR", _HAS_SUCCESSOR)
 
     def __init__(self, consumer: str, schema: str = "public") -> None:
         super().__init__(consumer, schema)
@@ -168,8 +206,8 @@ class Admission(ConsumerQueries):
     def refuse(self, connection: Connection, event: Envelope) -> str | None:
         """Return None if the job's handler is to be called now, and otherwise the job's final outcome in the ledger.
 
-        An expired or superseded job becomes stale. So does a call that has ``run_at`` or has started before, if a later
-        call of its key is waiting. Any other waiting call starts, and supersedes the rest of its key's.
+        An expired or superseded job becomes stale. So does a call that has ``run_at`` or has started before, if it has
+        a successor. Any other waiting call starts, and supersedes the rest of its key's.
 
         Takes the key's advisory lock, and locks the ledger rows of stale jobs in ID order. Uses the primary keys,
         consumer_unique_calls_waiting and message_failures_event. Skips the locked retries of replaced calls.
@@ -242,6 +280,8 @@ class Admission(ConsumerQueries):
         """Delete up to `limit` rows of jobs that are due and finished. Scans the consumer's, and skips locked ones.
 
         Keeps a call that has a retry, which may outlive its ledger row, and the successes that `_keep_failure` needs.
+        Also keeps a cancelled or dead call while its key has earlier rows, unless the previous call ended in that way
+        before it started, and so replaces the same calls. Uses consumer_unique_calls_waiting.
         """
         statement = """
             WITH failed AS MATERIALIZED (
@@ -256,7 +296,16 @@ class Admission(ConsumerQueries):
                     AND EXISTS (
                         SELECT FROM {processed_messages} p
                         WHERE p.consumer = c.consumer AND event_id = c.job_id AND outcome <> 'waiting'
-                            AND (outcome <> 'applied' OR (c.type, c.key) NOT IN (SELECT type, key FROM failed)))
+                            AND (outcome <> 'applied' OR (c.type, c.key) NOT IN (SELECT type, key FROM failed))
+                            AND (outcome IN ('applied', 'stale') OR coalesce((
+                                SELECT (SELECT count(*) = 1 FROM {consumer_unique_calls}  -- not started or repeated
+                                        WHERE consumer = c.consumer AND job_id = previous.job_id)
+                                    AND (SELECT outcome IN ('cancelled', 'dead') FROM {processed_messages}
+                                        WHERE consumer = c.consumer AND event_id = previous.job_id) IS TRUE
+                                FROM {consumer_unique_calls} previous
+                                WHERE (consumer, type, key) = (c.consumer, c.type, c.key) AND state = 'waiting'
+                                    AND position < c.position
+                                ORDER BY position DESC LIMIT 1), true)))
                 LIMIT %(limit)s FOR UPDATE SKIP LOCKED))
         """
         return self._run(connection, statement, {"consumer": self.consumer, "limit": limit}).rowcount

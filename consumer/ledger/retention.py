@@ -33,6 +33,7 @@ from consumer.ledger.statements import (
     qualify,
     qualify_with_partition,
 )
+from consumer.schedules import Schedule
 from outbox.postgres import isolation
 from outbox.postgres.partitioned_table import Partition
 from outbox.postgres.partitions import Partitions, covered_until
@@ -84,7 +85,7 @@ class Retention(ConsumerQueries):
         retention_seconds: int,
         oldest: Mapping[str, tuple[int | None, int]],
         has_on_dead: bool | None = None,
-        schedules: Sequence[str] = (),
+        schedules: Sequence[Schedule] = (),
         start_times: Mapping[str, int | None] | None = None,
         copied_topics: Sequence[str] = (),
     ) -> list[str]:
@@ -98,8 +99,8 @@ class Retention(ConsumerQueries):
             oldest: For every subscribed topic, a lower bound (Unix time) on when redeliverable events were recorded,
                 and the margin in seconds. A bound of None keeps the stored value.
             has_on_dead: Whether the consumer has that callback, which operators' commands cannot import.
-            schedules: The types of its periodic jobs. Other schedules are marked as removed, and deleted once no
-                release has advanced them for a day.
+            schedules: Its periodic jobs. Other schedules are marked as removed, and deleted once no release has
+                advanced them for a day, unless only other workers read their queue. Their types are remembered.
             start_times: Stored with the topics that are new; see `start_times`.
             copied_topics: Those of its kept copies. Other copies miss events, so their state is deleted. A topic that
                 only other workers read, as during a deployment, is exempt until they have missed five registrations.
@@ -114,6 +115,9 @@ class Retention(ConsumerQueries):
             ), unscheduled AS (
                 DELETE FROM {consumer_schedules} WHERE consumer = %(consumer)s AND type <> ALL (%(schedules)s::text[])
                 AND checked_until < clock_timestamp() - interval '1 day'
+                AND coalesce(topic, '') NOT IN (
+                    SELECT topic FROM {consumer_retention} WHERE consumer = %(consumer)s
+                    AND topic <> ALL (%(topics)s::text[]) AND seen_at > clock_timestamp() - interval '1 day')
             ), unkept AS (
                 DELETE FROM {consumer_copies} WHERE consumer = %(consumer)s AND topic <> ALL (%(copied)s::text[])
                 AND topic NOT IN (
@@ -123,15 +127,22 @@ class Retention(ConsumerQueries):
                 UPDATE {consumer_schedules} SET definition = ''
                 WHERE consumer = %(consumer)s AND type <> ALL (%(schedules)s::text[]) AND definition <> ''
                 AND checked_until >= clock_timestamp() - interval '1 day'
+            ), known (types) AS (
+                SELECT coalesce(jsonb_object_agg(type, NULL::text), jsonb_build_object()) FROM (
+                    SELECT type FROM {consumer_schedules} WHERE consumer = %(consumer)s
+                    UNION SELECT jsonb_object_keys(schedules) FROM {consumer_retention} WHERE consumer = %(consumer)s
+                ) AS found
             )
             INSERT INTO {consumer_retention} AS r
-                (consumer, topic, retention_seconds, outbox_since, has_on_dead, start_time)
+                (consumer, topic, retention_seconds, outbox_since, has_on_dead, start_time, schedules)
             SELECT %(consumer)s, topic, %(retention)s, to_timestamp(since), %(has_on_dead)s::boolean,
-                   to_timestamp((%(start_times)s::jsonb ->> topic)::bigint / 1000.0)
+                   to_timestamp((%(start_times)s::jsonb ->> topic)::bigint / 1000.0),
+                   (TABLE known) || coalesce(%(definitions)s::jsonb -> topic, jsonb_build_object())
             FROM unnest(%(topics)s::text[], %(since)s::bigint[]) AS found (topic, since) ORDER BY topic
             ON CONFLICT (consumer, topic) DO UPDATE SET
                 retention_seconds = excluded.retention_seconds,
                 has_on_dead = excluded.has_on_dead,
+                schedules = r.schedules || excluded.schedules,  -- keeps the types of a concurrent registration
                 seen_at = clock_timestamp(),
                 (outbox_since, before_since, begun_at) = (
                     SELECT CASE WHEN elapsed THEN excluded.outbox_since
@@ -145,6 +156,9 @@ class Retention(ConsumerQueries):
                 )
             RETURNING topic, xmax = 0  -- in an updated row, xmax is the transaction that locked it
         """
+        definitions: dict[str, dict[str, str]] = {}
+        for schedule in schedules:
+            definitions.setdefault(schedule.topic, {})[schedule.type] = str(schedule.rule)
         rows = self._run(
             connection,
             statement,
@@ -152,7 +166,8 @@ class Retention(ConsumerQueries):
                 "consumer": self.consumer,
                 "retention": retention_seconds,
                 "has_on_dead": has_on_dead,
-                "schedules": list(schedules),
+                "schedules": [schedule.type for schedule in schedules],
+                "definitions": json.dumps(definitions, ensure_ascii=False),  # SQL_ASCII rejects escapes
                 "copied": list(copied_topics),
                 "start_times": json.dumps(start_times or {}),
                 "topics": list(oldest),

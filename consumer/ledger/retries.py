@@ -13,7 +13,7 @@ from __future__ import annotations
 import uuid
 from collections import Counter, deque
 from collections.abc import Collection, Iterable, Iterator, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from datetime import datetime
 from itertools import groupby
 from typing import Any
@@ -22,6 +22,7 @@ import msgspec
 
 from consumer.ledger.encodings import escape_for
 from consumer.ledger.entries import entry_id, flatten_fields, priority, size
+from consumer.ledger.schedule_runs import CONFIRM_RUNS, RUNS
 from consumer.ledger.statements import (
     LOCK_TIMEOUT_SECONDS,
     PAYLOAD,
@@ -74,6 +75,7 @@ class LeasedRetry(Delivery):
         dead_letter: Set if the event is dead and only awaits the `on_dead` callback.
         lease_seconds: The duration for which it was leased.
         read_ahead_of: Its topic and key, if its row stays parked until the preceding event of that key is finished.
+        previous_lease: The token of an expired lease that this one has replaced, if `starts` is above 1.
     """
 
     id: int = 0
@@ -88,6 +90,7 @@ class LeasedRetry(Delivery):
     dead_letter: str | None = None
     lease_seconds: float = 0.0
     read_ahead_of: tuple[str, str] | None = None
+    previous_lease: uuid.UUID | None = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -143,7 +146,8 @@ class Retries(ConsumerQueries):
         """Lease up to `limit` due events for `seconds`, or fewer if they are large.
 
         Priorities rotate as in a queue; within one, the longest due event comes first. Scans message_failures_lease,
-        skips locked rows, and locks up to `limit` rows of each priority.
+        skips locked rows, and locks up to `limit` rows of each priority. A schedule's runs are leased one at a time;
+        see `consumer.ledger.schedule_runs`.
 
         Args:
             connection: In autocommit mode.
@@ -156,11 +160,12 @@ class Retries(ConsumerQueries):
         """
         of_topics = "AND topic <> ALL (%(except_topics)s::text[])" if except_topics else ""
         statement = f"""
-            WITH RECURSIVE due AS MATERIALIZED (
+            WITH RECURSIVE runs AS MATERIALIZED ({RUNS}), due AS MATERIALIZED (
                 SELECT rank, ARRAY(
                     SELECT id FROM {{message_failures}}
                     WHERE consumer COLLATE "C" = %(consumer)s AND (starts > 0)::integer = %(suspect)s
                         AND priority = name AND next_attempt_at <= now() {of_topics}
+                        AND id NOT IN (SELECT id FROM runs WHERE NOT is_first)
                     -- Hiding the limit makes the planner prefer the index order, even if it expects few rows.
                     ORDER BY next_attempt_at, id LIMIT (SELECT %(limit)s) FOR UPDATE SKIP LOCKED) AS ids
                 FROM (VALUES (1, 'high'), (2, 'normal'), (3, 'low')) AS priorities (rank, name)
@@ -178,12 +183,15 @@ class Retries(ConsumerQueries):
                 WHERE n < %(limit)s AND bytes < %(bytes)s
             ), leased AS (
                 UPDATE {{message_failures}}
-                SET lease = %(token)s, starts = starts + 1,
+                SET lease = %(token)s, starts = starts + 1, due_set_at = clock_timestamp(),
                     next_attempt_at = clock_timestamp() + make_interval(secs => %(seconds)s)
                 WHERE id = ANY (ARRAY(SELECT id FROM chosen)) RETURNING *
             )
             SELECT stream, stream_id, fields, id, reason, attempts, tries, starts,
-                   coalesce(give_up_at <= clock_timestamp(), false), past_gap, first_failed_at, dead_letter
+                   coalesce(give_up_at <= clock_timestamp(), false), past_gap, first_failed_at, dead_letter,
+                   -- The subquery sees the row as it was before the update.
+                   CASE WHEN starts > 1 THEN (SELECT lease FROM {{message_failures}} WHERE id = leased.id) END,
+                   id IN (SELECT id FROM runs)
             FROM leased JOIN chosen USING (id) ORDER BY n
         """  # noqa: S608 - only a constant fragment is interpolated
         token = token or uuid.uuid4()
@@ -203,13 +211,29 @@ class Retries(ConsumerQueries):
             rows = self._run(connection, statement, values | search, binary=True).fetchall()
             if rows:
                 self._rotation.rotate(-len(rows))
-                return [leased_from_row(row, token, seconds) for row in rows], 0.0
+                leased = []
+                run_ids = []
+                for *columns, previous_lease, is_run in rows:
+                    retry = leased_from_row(columns, token, seconds)
+                    leased.append(replace(retry, previous_lease=previous_lease))
+                    if is_run:
+                        run_ids.append(retry.id)
+                return self._confirm_runs(connection, leased, run_ids), 0.0
         next_due = f"""
             SELECT extract(epoch FROM min(next_attempt_at) - now())::float8 FROM {{message_failures}}
-            WHERE consumer = %(consumer)s {of_topics}
+            WHERE consumer = %(consumer)s {of_topics} AND id NOT IN (SELECT id FROM ({RUNS}) AS runs WHERE NOT is_first)
         """  # noqa: S608 - only a constant fragment is interpolated
         [(due_seconds,)] = self._run(connection, next_due, values)
         return [], due_seconds
+
+    def _confirm_runs(self, connection: Connection, leased: list[LeasedRetry], run_ids: list[int]) -> list[LeasedRetry]:
+        """Release the runs whose schedules have another run in progress, and return the rest of `leased`."""
+        if not run_ids:
+            return leased
+        confirmed = self._run(connection, CONFIRM_RUNS, {"consumer": self.consumer, "ids": run_ids})
+        refused = set(run_ids) - {row_id for (row_id,) in confirmed}
+        self.release(connection, [each for each in leased if each.id in refused])
+        return [each for each in leased if each.id not in refused]
 
     def leased_by(self, connection: Connection, token: uuid.UUID) -> list[LeasedRetry]:
         """Return a lease's unfinished events. Scans the future entries of message_failures_due."""
@@ -258,6 +282,7 @@ class Retries(ConsumerQueries):
                 next_attempt_at = CASE
                     WHEN %(reason)s = 'failed' OR reason <> %(reason)s OR %(expired)s THEN {_DUE_AT}
                     ELSE give_up_at END,
+                due_set_at = clock_timestamp(),
                 give_up_at = CASE
                     WHEN %(reason)s = 'failed' THEN NULL
                     WHEN reason <> %(reason)s OR %(expired)s THEN clock_timestamp() + make_interval(secs => %(seconds)s)
@@ -333,7 +358,7 @@ class Retries(ConsumerQueries):
         An event that was only read ahead stays parked, and loses the token so that no lease is passed to it.
         """
         statement = """
-            UPDATE {message_failures} SET lease = NULL,
+            UPDATE {message_failures} SET lease = NULL, due_set_at = clock_timestamp(),
                 starts = CASE WHEN next_attempt_at IS NULL THEN starts ELSE greatest(starts - 1, 0) END,
                 next_attempt_at = CASE WHEN next_attempt_at IS NOT NULL THEN clock_timestamp() END
             WHERE id = ANY (ARRAY(
@@ -342,11 +367,21 @@ class Retries(ConsumerQueries):
         for lease, rows in groupby(leased, key=lambda row: row.lease):
             self._run(connection, statement, ([row.id for row in rows], lease))
 
+    def reset(self, connection: Connection, leased: LeasedRetry, lease: uuid.UUID | None, starts: int) -> None:
+        """Make a leased event that was not started due, with this token and count. Uses the primary key."""
+        statement = """
+            UPDATE {message_failures}
+            SET lease = %s, starts = %s, next_attempt_at = clock_timestamp(), due_set_at = clock_timestamp()
+            WHERE id = %s AND lease = %s
+        """
+        self._run(connection, statement, (lease, starts, leased.id, leased.lease))
+
     def renew(self, connection: Connection, leased: Sequence[LeasedRetry], seconds: float) -> None:
         """Extend the leases to at least `seconds` from now. Skips locked rows, which no other worker can lease."""
         statement = """
             UPDATE {message_failures}
-            SET next_attempt_at = greatest(next_attempt_at, clock_timestamp() + make_interval(secs => %s))
+            SET next_attempt_at = greatest(next_attempt_at, clock_timestamp() + make_interval(secs => %s)),
+                due_set_at = greatest(due_set_at, clock_timestamp())
             WHERE id = ANY (ARRAY(
                 SELECT id FROM {message_failures}
                 WHERE id = ANY (%s::bigint[]) AND lease = %s
@@ -364,7 +399,7 @@ class Retries(ConsumerQueries):
                 WHERE consumer = %(consumer)s AND next_attempt_at > now() AND lease = %(token)s
                     AND coalesce(type, '') <> ALL (%(types)s::text[])
             ), expired AS (
-                UPDATE {message_failures} SET next_attempt_at = now() WHERE id = ANY (ARRAY(
+                UPDATE {message_failures} SET next_attempt_at = now(), due_set_at = now() WHERE id = ANY (ARRAY(
                     SELECT id FROM {message_failures}
                     WHERE id = ANY (ARRAY(SELECT id FROM leased)) AND lease = %(token)s FOR UPDATE SKIP LOCKED))
                 RETURNING id
@@ -402,7 +437,7 @@ class Retries(ConsumerQueries):
                 AND (type = ANY (%(types)s::text[])
                     OR (topic, type) IN (SELECT * FROM unnest(%(bound_topics)s::text[], %(bound_types)s::text[])))"""
         statement = f"""
-            UPDATE {{message_failures}} SET next_attempt_at = clock_timestamp() WHERE id = ANY (ARRAY(
+            UPDATE {{message_failures}} SET next_attempt_at = now(), due_set_at = now() WHERE id = ANY (ARRAY(
                 SELECT id FROM {{message_failures}}
                 WHERE consumer = %(consumer)s AND reason = 'no_handler' {of_types} AND lease IS NULL
                     AND next_attempt_at > now()

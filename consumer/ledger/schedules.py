@@ -2,8 +2,10 @@
 
 Invariants:
 
-* ``checked_until`` only advances, in the statement that inserts the job for a tick that it passes. A tick
-  therefore becomes a job at most once, even after its ledger row has expired.
+* A tick becomes a job only if it is after ``checked_until`` or in a ``skipped`` period, and the statement that inserts
+  the job also marks the tick as passed. ``checked_until`` never moves back. A tick therefore becomes a job at most
+  once, whatever the clock does, and even after its ledger row has expired. A worker that ignores ``skipped`` only waits
+  longer.
 * A statement inserts at most one job, and only after the previous one has finished, so runs do not overlap.
 * Each worker applies its own definition to the time since ``checked_until``. While two definitions are deployed, the
   ticks that they share all run, and the others may.
@@ -17,21 +19,22 @@ from __future__ import annotations
 
 import hashlib
 import uuid
+from collections.abc import Sequence
 from dataclasses import dataclass
-from datetime import datetime
+from datetime import UTC, datetime
 
 import msgspec
 
-from consumer.ledger.statements import IS_RUNNING, Connection, ConsumerQueries, execute, qualify
-from consumer.schedules import Schedule
-from outbox.envelope import QUEUE_PREFIX, RUN_AT, rfc3339
-from outbox.transport.reports import ScheduleSummary
+from consumer.ledger.schedule_runs import IS_RUN
+from consumer.ledger.statements import Connection, ConsumerQueries
+from consumer.schedules import Period, Progress, Schedule
+from outbox.envelope import RUN_AT, rfc3339
 
 #: The ``reason`` in message_failures of a tick's job that has not failed.
 SCHEDULED = "scheduled"
-#: How long a tick may be due before its schedule is overdue, or blocked by a run that has not failed. It is no shorter
-#: than the interval at which workers mark removed schedules, so that those do not become overdue.
-_GRACE_SECONDS = 60
+#: Whether a row of message_failures is a run whose due time was set at a time that is now in the future. A due
+#: time well before ``due_set_at`` was set afterwards, by a worker of 0.8.0.
+_IS_RUN_AHEAD = f"{IS_RUN} AND due_set_at > clock_timestamp() AND next_attempt_at > due_set_at - interval '1 second'"
 
 #: Inserts the jobs from `_job_values` if the preceding query, ``advanced``, returns a row.
 _INSERT_JOBS = """
@@ -55,10 +58,11 @@ class StoredSchedule:
     Attributes:
         is_described: It has a topic, and is not marked as removed.
         is_busy: Its last job is waiting or running.
+        has_run_ahead: The due time of one of its runs was set before the clock was set back.
     """
 
-    checked_until: datetime
-    next_tick: datetime
+    progress: Progress
+    has_run_ahead: bool
     is_described: bool
     is_busy: bool
 
@@ -84,77 +88,73 @@ def _job_values(consumer: str, type: str, tick: datetime | None) -> dict[str, ob
     return {"type": type, "last": tick, "last_id": job_id, "jobs": encoded, "reason": SCHEDULED}
 
 
-def list_schedules(connection: Connection, schema: str) -> dict[str, list[ScheduleSummary]]:
-    """Return the schedules that are not marked as removed, by consumer.
-
-    Scans the table, and looks up each last job in the ledger, message_failures_event and dead_letters_event.
-    """
-    statement = f"""
-        SELECT s.consumer, s.type, definition, last_tick, next_tick,
-               CASE WHEN next_tick > now() THEN 'scheduled'
-                    WHEN f.reason = 'failed' THEN 'blocked'
-                    -- A schedule that is catching up has old ticks, but a recent job.
-                    WHEN greatest(next_tick, p.processed_at) > now() - make_interval(secs => %(grace)s) THEN 'due'
-                    WHEN f.id IS NULL THEN 'overdue' ELSE 'blocked' END,
-               CASE WHEN {IS_RUNNING} THEN 'running'
-                    WHEN f.reason = 'failed' AND f.tries > 0 THEN 'retrying'
-                    WHEN f.id IS NOT NULL THEN 'waiting'
-                    WHEN p.outcome = 'applied' THEN 'completed'
-                    WHEN p.outcome IN ('cancelled', 'stale') THEN 'cancelled'
-                    WHEN p.outcome = 'dead' OR EXISTS (
-                        SELECT FROM {{dead_letters}} d WHERE d.consumer = s.consumer AND d.event_id = last_job_id
-                    ) THEN 'failed' END,
-               -- `outbox status` also reads tables that are not migrated yet, and lack the topic.
-               last_job_id::text, substr(to_jsonb(s) ->> 'topic', length(%(prefix)s) + 1),
-               greatest(0, extract(epoch FROM now() - CASE
-                   WHEN f.id IS NULL THEN greatest(next_tick, p.processed_at)
-                   WHEN NOT {IS_RUNNING} THEN f.next_attempt_at END))::float8
-        FROM {{consumer_schedules}} s
-        LEFT JOIN {{message_failures}} f ON f.consumer = s.consumer AND f.event_id = last_job_id
-        LEFT JOIN LATERAL (  -- the limit prevents a hash join, which would scan the ledger
-            SELECT * FROM {{processed_messages}} WHERE consumer = s.consumer AND event_id = last_job_id LIMIT 1
-        ) AS p ON true
-        WHERE definition <> '' ORDER BY 1, 2
-    """
-    parameters = {"grace": _GRACE_SECONDS, "prefix": QUEUE_PREFIX}
-    by_consumer: dict[str, list[ScheduleSummary]] = {}
-    for consumer, *values in execute(connection, qualify(schema, statement), parameters, binary=True):
-        by_consumer.setdefault(consumer, []).append(ScheduleSummary.of(*values))
-    return by_consumer
-
-
 class Schedules(ConsumerQueries):
     """The schedules of one consumer. Every method is idempotent, and needs a connection in autocommit mode."""
 
     def load(self, connection: Connection) -> tuple[datetime, dict[str, StoredSchedule]]:
-        """Return the database's time and the rows by job type. Uses the primary key and message_failures_event."""
-        statement = """
-            SELECT now(), type, checked_until, next_tick, definition <> '' AND topic IS NOT NULL,
-                   EXISTS (SELECT FROM {message_failures} f WHERE f.consumer = s.consumer AND event_id = last_job_id)
-            FROM (SELECT) AS clock LEFT JOIN {consumer_schedules} s ON consumer = %s
+        """Return the database's time and the rows by job type.
+
+        Uses the primary key, message_failures_runs and message_failures_event.
+        """
+        statement = f"""
+            SELECT now(), type, checked_until, next_tick, skipped::text,
+                   EXISTS (SELECT FROM {{message_failures}}
+                           WHERE consumer COLLATE "C" = s.consumer AND type = s.type AND {_IS_RUN_AHEAD}),
+                   definition <> '' AND topic IS NOT NULL,
+                   EXISTS (SELECT FROM {{message_failures}} f WHERE f.consumer = s.consumer AND event_id = last_job_id)
+            FROM (SELECT) AS clock LEFT JOIN {{consumer_schedules}} s ON consumer = %s
         """
         rows = self._run(connection, statement, (self.consumer,), binary=True).fetchall()
-        now = rows[0][0]
-        return now, {type: StoredSchedule(*values) for _, type, *values in rows if type}
+        stored = {}
+        for _, type, checked_until, next_tick, skipped, *flags in rows:
+            if type:
+                periods = msgspec.json.decode(skipped, type=tuple[Period, ...])
+                # Python would compare times in the session's zone by their wall clock, which repeats an hour.
+                progress = Progress(checked_until.astimezone(UTC), next_tick.astimezone(UTC), periods)
+                stored[type] = StoredSchedule(progress, *flags)
+        return rows[0][0].astimezone(UTC), stored
+
+    def names(self, connection: Connection, topics: Sequence[str]) -> tuple[set[str], dict[str, set[str]]]:
+        """Return the types of all schedules that the consumer has had, and of the live ones in `topics` by definition.
+
+        A schedule's row alone would not do: it is deleted a day after its removal, and the workers of other queues
+        mark it as removed. Uses the primary keys.
+        """
+        statement = """
+            SELECT type, definition, topic FROM {consumer_schedules} WHERE consumer = %(consumer)s
+            UNION ALL
+            SELECT key, CASE WHEN seen_at > now() - interval '1 day' THEN value END, topic
+            FROM {consumer_retention}, jsonb_each_text(schedules) WHERE consumer = %(consumer)s
+        """
+        known = set()
+        live: dict[str, set[str]] = {}
+        for type, definition, topic in self._run(connection, statement, {"consumer": self.consumer}):
+            known.add(type)
+            if definition and topic in topics:
+                live.setdefault(definition, set()).add(type)
+        return known, live
 
     def advance(
-        self, connection: Connection, schedule: Schedule, since: datetime, until: datetime, tick: datetime | None
+        self, connection: Connection, schedule: Schedule, old: Progress, new: Progress, tick: datetime | None
     ) -> bool:
-        """Move ``checked_until`` from `since` to `until`, or create the row, and insert a due job for `tick`, if set.
+        """Replace the progress `old` with `new`, or create the row, and insert a due job for `tick`, if set.
 
         Returns:
-            False, having changed nothing, if another worker has moved it first.
+            False, having changed nothing, if another worker has changed the progress first.
         """
         statement = f"""
             WITH advanced AS (
                 INSERT INTO {{consumer_schedules}} AS s (
-                    consumer, type, topic, definition, checked_until, next_tick, last_tick, last_job_id)
-                VALUES (%(consumer)s, %(type)s, %(topic)s, %(definition)s, %(until)s, %(next)s, %(last)s, %(last_id)s)
+                    consumer, type, topic, definition, checked_until, next_tick, skipped, last_tick, last_job_id)
+                VALUES (
+                    %(consumer)s, %(type)s, %(topic)s, %(definition)s, %(until)s, %(next)s, %(skipped)s::jsonb,
+                    %(last)s, %(last_id)s)
                 ON CONFLICT (consumer, type) DO UPDATE SET
                     topic = excluded.topic, definition = excluded.definition, checked_until = excluded.checked_until,
-                    next_tick = excluded.next_tick, last_tick = coalesce(excluded.last_tick, s.last_tick),
+                    next_tick = excluded.next_tick, skipped = excluded.skipped,
+                    last_tick = coalesce(excluded.last_tick, s.last_tick),
                     last_job_id = coalesce(excluded.last_job_id, s.last_job_id)
-                WHERE s.checked_until = %(since)s RETURNING topic
+                WHERE s.checked_until = %(since)s AND s.skipped = %(old_skipped)s::jsonb RETURNING topic
             ), {_INSERT_JOBS}
             SELECT 1 FROM advanced
         """
@@ -163,12 +163,30 @@ class Schedules(ConsumerQueries):
             statement,
             topic=schedule.topic,
             definition=str(schedule.rule),
-            since=since,
-            until=until,
-            next=schedule.rule.after(until),
+            since=old.checked_until,
+            old_skipped=msgspec.json.encode(old.skipped).decode(),
+            until=new.checked_until,
+            next=new.next_tick,
+            skipped=msgspec.json.encode(new.skipped).decode(),
             **_job_values(self.consumer, schedule.type, tick),
         )
         return bool(advanced)
+
+    def correct_due_times(self, connection: Connection, type: str) -> None:
+        """Restart each run's wait that began in what is now the future. Skips locked rows.
+
+        No retry delay or lease ends sooner than it would have under a steady clock. Uses message_failures_runs.
+        """
+        statement = f"""
+            UPDATE {{message_failures}}
+            SET next_attempt_at = now() + (next_attempt_at - due_set_at), due_set_at = now(),
+                started_at = CASE WHEN started_at > now() THEN now() ELSE started_at END
+            WHERE id = ANY (ARRAY(
+                SELECT id FROM {{message_failures}}
+                WHERE consumer COLLATE "C" = %(consumer)s AND type = %(type)s AND {_IS_RUN_AHEAD}
+                FOR UPDATE SKIP LOCKED))
+        """
+        self._transact(connection, statement, type=type)
 
     def run_now(self, connection: Connection, type: str, now: datetime, previous: uuid.UUID | None) -> bool:
         """Insert a job that is due at `now`, in addition to the ticks. Locks the schedule's row.
@@ -186,7 +204,7 @@ class Schedules(ConsumerQueries):
                 UPDATE {{consumer_schedules}} s
                 SET checked_until = checked_until + interval '1 us', last_tick = %(last)s, last_job_id = %(last_id)s
                 WHERE consumer = %(consumer)s AND type = %(type)s AND definition <> '' AND topic IS NOT NULL
-                    AND checked_until + interval '1 us' < next_tick AND last_job_id IS NOT DISTINCT FROM %(previous)s
+                    AND checked_until + interval '1 us' <> next_tick AND last_job_id IS NOT DISTINCT FROM %(previous)s
                     AND NOT EXISTS (
                         SELECT FROM {{message_failures}} f WHERE f.consumer = s.consumer AND event_id = last_job_id)
                 RETURNING topic

@@ -24,7 +24,9 @@ class UnstatedOrder(ConsumerQueries):
         return self._run(connection, statement, (self.consumer,)).fetchall()
 
     def release(self, connection: Connection, types: list[tuple[str, str]], keyed_types: list[tuple[str, str]]) -> None:
-        """Make the events of some topics and types due, in the order in which they were parked. Skips locked rows.
+        """Make the events of some topics and types due, in the order in which they were parked.
+
+        Waits for locked rows: a worker must not read new events while another is still releasing earlier ones.
 
         Args:
             connection: In autocommit mode.
@@ -37,7 +39,7 @@ class UnstatedOrder(ConsumerQueries):
                     SELECT id FROM {message_failures}
                     WHERE consumer = %(consumer)s AND next_attempt_at IS NULL AND reason = 'no_order'
                         AND (topic, type) IN (SELECT * FROM unnest(%(topics)s::text[], %(types)s::text[]))
-                    FOR UPDATE SKIP LOCKED))
+                    ORDER BY id FOR UPDATE))
                 RETURNING id, topic, type, key, event_id, stream_id
             )
             INSERT INTO {consumer_key_backlog} (consumer, topic, key, event_id)

@@ -24,6 +24,7 @@ from consumer.processing.lending.startup import check_django, open_database
 from consumer.settings import ConsumerSettings
 from consumer.worker.maintenance import MARGIN_SECONDS
 from consumer.worker.pausing.limits import has_several_job_types, limit_effect, topics_at_limit
+from consumer.worker.schedule_names import check_schedule_names
 from consumer.worker.subscription import published_lanes, retention_days_needed
 from outbox.diagnostics.connections import open_transport
 from outbox.diagnostics.judge.consumer_problems import consumer_problems, operator_pause
@@ -102,6 +103,8 @@ def examine(
                 if has_tables := examination.add(findings):
                     examination.add(_ledger(connection, consumer, settings))
                     examination.add(_keys(connection, settings.schema_name))
+                    if not hosted:  # a starting worker does it anyway
+                        examination.add(_schedule_names(connection, consumer, settings.schema_name))
                     unstated_order = Ledger(consumer.name, settings.schema_name).unstated_order
                     parked = examination.attempt(lambda: unstated_order.types(connection))
     # The check of copies would run a lifespan, and a starting worker does it anyway.
@@ -164,6 +167,13 @@ def _django(connection: Connection, consumer: Consumer) -> Iterator[Finding]:
         check_django(consumer, connection)
     except SettingsError as refusal:
         yield error("database-missing", str(refusal), "Correct this, or the consumer will not start.")
+
+
+def _schedule_names(connection: Connection, consumer: Consumer, schema: str) -> Iterator[Finding]:
+    try:
+        check_schedule_names(connection, consumer, schema)
+    except SettingsError as refusal:
+        yield error("schedule-renamed", str(refusal), "Correct this, or the consumer will not start.")
 
 
 def _search_path(connection: Connection, settings: ConsumerSettings, target: object) -> Iterator[Finding]:

@@ -389,6 +389,8 @@ def job_lines(admin: JobAdmin, queue: str, item: JobDetails, payload: bool) -> I
     for consumer in sorted(admin.owners[queue]):
         outcome = item.outcomes.get(consumer, "not processed")
         yield f"  ledger    consumer {consumer}: {outcome}" + (" (superseded or expired)" if outcome == "stale" else "")
+    if item.is_replaced:
+        yield "  unique    replaced by another call with its key, so a worker will skip it"
     for _, failure, _ in item.waiting:
         attempts = describe_attempts(failure.attempts)
         reason = printed_reason(failure.reason, waiting=True)

@@ -9,7 +9,7 @@ from typing import Final, Literal, Protocol
 
 from consumer.handlers import Registered
 from consumer.handlers.dead_callback import DeadCallback
-from consumer.handlers.retry_later import requested_delay
+from consumer.handlers.retry_later import leaves, requested_delay
 from consumer.ledger import DeadLetter, Entity, LeasedRetry, OrderingKey, ScheduledRetry
 from consumer.ledger.admission import needs_admission
 from consumer.ledger.dead_letters import stored_dead_letter
@@ -189,7 +189,8 @@ class Item:
     def _order_advice(self, error: BaseException) -> str | None:
         """Return the advice on the order of the failed function's parameters, if that could explain the error."""
         function = self.on_dead or self.handler
-        return function.order_advice if function and type(error) in (AttributeError, TypeError) else None
+        may_be_explained = any(type(leaf) in (AttributeError, TypeError) for leaf in leaves(error))
+        return function.order_advice if function and may_be_explained else None
 
     @property
     def starts(self) -> int:

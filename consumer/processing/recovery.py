@@ -10,7 +10,7 @@ from consumer.handlers import Consumer
 from consumer.handlers.retry_later import requested_delay
 from consumer.processing.bookkeeping import LockWait
 from consumer.processing.failures import errors
-from consumer.processing.failures.policy import cause_of, may_be_batch_outage
+from consumer.processing.failures.policy import cause_of, classified_error, may_be_batch_outage
 from consumer.processing.failures.reporting import Reporter
 from consumer.processing.outcomes import LOCKED, Cause, Item
 from consumer.processing.planning import Part, Unit
@@ -40,30 +40,26 @@ class Recovery:
         if requested_delay(error) is not None and not item.on_dead:
             # The whole unit: splitting it, or running its superseded versions, would call the service again.
             return _postponed(unit, error)
-        is_lost = errors.ends_session(error) or not (transactions.is_connected or isinstance(error, HandlerMisuse))
+        leaf = classified_error(item, error)
+        is_lost = errors.ends_session(leaf) or not (transactions.is_connected or isinstance(leaf, HandlerMisuse))
         if is_lost and self._consumer.has_queues and errors.exceeded_transaction_limit(error):
             is_lost = False  # the job's own duration is the cause
             self._reconnected.add(item)
-        if self._take_rerun(item, error):
+        if self._take_rerun(item, leaf):
             return [unit]
         if is_lost and item not in self._reconnected:  # only a second loss says anything about this event
             transactions.disconnect()
             self._reconnected.add(item)
             return [unit]
         # An earlier handler's settings may be the cause. That is only a suspicion, so the attempt still counts.
-        if transactions.owns_connection and transactions.is_reused and errors.may_be_caused_by_settings(error):
+        if transactions.owns_connection and transactions.is_reused and errors.may_be_caused_by_settings(leaf):
             transactions.disconnect()
         follows_probe = isinstance(unit, Part) and unit.follows_probe
         if may_be_batch_outage(item, error) and not (is_lost or follows_probe):
             return _probe_or_postpone(unit, running, error)
         if len(running) > 1:
             return _halves(unit, follows_probe=follows_probe)
-        if is_lost:
-            item.fail(error, Cause.CONNECTION)
-        elif item.handler and not item.on_dead:
-            item.fail(error, cause_of(error, item.handler.retry.retry_on))
-        else:
-            item.fail(error, cause_of(error, ()))
+        item.fail(error, Cause.CONNECTION if is_lost else cause_of(item, error))
         if others := [other for other in unit if other is not item]:
             return [[item], others]
         return [[item]]
@@ -96,7 +92,7 @@ class Recovery:
         item.outcome = LOCKED
         return []
 
-    def _take_rerun(self, item: Item, error: Exception) -> bool:
+    def _take_rerun(self, item: Item, error: BaseException) -> bool:
         """Use one of the item's immediate retries, if the error calls for it."""
         reruns = self._reruns.get(item, 0)
         if not errors.can_rerun(error) or reruns >= _MAX_RERUNS:

@@ -218,6 +218,9 @@ class Supervisor:
         """Send the children SIGTERM on the first call, and SIGKILL on later calls."""
         self._stop_requests += 1
         self._kill_at = clock.monotonic() + self._drain_seconds + _GRACE_SECONDS
+        for slot in self._slots:
+            for state in slot.states:
+                state.mark_supervisor_stopping()
         for pid in self._application_pids():
             os.kill(pid, signal.SIGTERM if self._stop_requests == 1 else signal.SIGKILL)
 

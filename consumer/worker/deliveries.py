@@ -217,6 +217,12 @@ class Deliveries:
                 self._unreleased += deliveries
             raise
 
+    def uncount_claims(self, *states: State) -> None:
+        """Set the count of the claims in one of `states` as `release` would, but keep and renew them. Idempotent."""
+        with self._claims_lock:
+            if uncounted := [replace(each, count=each.count - 1) for each in claimed(self.of(*states))]:
+                self._transport.recount(self._group, self._name, uncounted)
+
     def renew_claims(self) -> set[tuple[str, str]]:
         """Renew the claims in Redis, and return the stream and receipt of each that was lost."""
         with self._claims_lock:

@@ -178,9 +178,9 @@ class Worker:
         self._stopping.set()
 
     def hand_back_unstarted(self) -> None:
-        """Release the deliveries that have not started. Call from another thread, after `stop`.
+        """Record the stop request, and release the deliveries that have not started.
 
-        Does nothing after `close`, which releases them itself.
+        Call from another thread, after `stop`. Does nothing after `close`, which releases them itself.
 
         Raises:
             TransportError: Redis failed.
@@ -189,6 +189,8 @@ class Worker:
         with self._closing:
             if not self._closed:
                 self._dispatcher.stop_starting()
+                with suppress(TransportError):  # the renewal repeats it
+                    self._parts.stop.record()
                 self._release(*UNSTARTED)
 
     def abandon(self) -> None:

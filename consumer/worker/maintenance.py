@@ -16,6 +16,7 @@ from consumer.processing.gateway import driver_connection
 from consumer.worker.context import WorkerContext
 from consumer.worker.outboxes import OutboxTracker
 from consumer.worker.restores.gaps import GapTracker, register_new_topics
+from consumer.worker.schedule_names import check_schedule_names
 from consumer.worker.start_times import StartTimes
 from consumer.worker.subscription import Subscription, retention_days_needed
 from outbox import clock
@@ -60,6 +61,7 @@ class Maintenance:
         self._gaps = gaps
         self._start_times = start_times
         self._pooling_checked = False
+        self._schedule_names_checked = False
 
     def maintain_partitions(self) -> None:
         """Check the tables, and create the next ledger partitions."""
@@ -150,19 +152,22 @@ class Maintenance:
         No ledger row is purged unless the oldest event that can be republished is known for at least one topic.
 
         Raises:
-            SettingsError: Ledger retention is too short. Nothing is recorded or purged.
+            SettingsError: Ledger retention is too short, or a schedule was renamed. Nothing is recorded or purged.
         """
         needs = {topic: self._outboxes.retention_needs(topic) for topic in self._consumer.topics}
         oldest = {topic: (info.oldest, info.margin_seconds) for topic, info in needs.items()}
         # A named outbox with a longer retention extends the ledger's: an error would stop every other outbox too.
         days = max(self._settings.ledger_retention_days, *map(retention_days_needed, needs.values()))
         with self._new_connection() as raw:
+            if not self._schedule_names_checked:
+                check_schedule_names(raw, self._consumer, self._ledger.schema)
+                self._schedule_names_checked = True
             register_new_topics(self._context, raw)
             if self._consumer.has_queues:
                 actions = OperatorActions(self._consumer.name, self._ledger.schema)
                 actions.inherit_cancellations(raw, self._consumer.topics)
             has_on_dead = self._consumer.observes_dead_letters
-            schedules = [schedule.type for schedule in self._consumer.schedules]
+            schedules = self._consumer.schedules
             start_times = self._start_times.propose(raw)
             copied_topics = [copy.topic for copy in self._consumer.copies]
             new = self._ledger.retention.register(

@@ -28,6 +28,7 @@ from consumer.worker.running.progress import ProgressReporter
 from consumer.worker.running.serial import SerialDispatcher
 from consumer.worker.shared_state import CrashRecord
 from consumer.worker.start_times import StartTimes
+from consumer.worker.stops import StopRecorder
 from consumer.worker.subscription import Subscription
 from outbox.scheduler import Scheduler
 
@@ -95,7 +96,10 @@ class Parts:
             before_read=self.before_read,
             suspects=suspects,
         )
-        self.renewal = Renewal(context, self.deliveries, self.checkpointer, self.lanes, self.progress.is_stalled)
+        self.stop = StopRecorder(context, self.deliveries)
+        self.renewal = Renewal(
+            context, self.deliveries, self.checkpointer, self.lanes, self.stop, self.progress.is_stalled
+        )
         self.dispatcher = _dispatcher_class(context)(
             context, self.processor, sizer, self.deliveries, self.fetcher, self.limits, self.progress, self.renewal
         )

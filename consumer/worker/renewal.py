@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING
 from consumer.worker.context import WorkerContext
 from consumer.worker.deliveries import RUNNING, UNSTARTED, Deliveries
 from consumer.worker.restores.checkpoints import CHECKS_PER_TAKEOVER, Checkpointer
+from consumer.worker.stops import StopRecorder
 from outbox import clock
 from outbox.errors import DatabaseUnavailable, StaleConsumer, TransportError
 from outbox.loggers import Logger
@@ -26,6 +27,8 @@ _log = Logger("consumer.claims")
 _RENEWALS = 3
 #: Delay after a failure.
 _RETRY_SECONDS = 1.0
+#: Interval for recording a stop request. It covers a failure, Redis losing data, and a `Worker.stop` without a drain.
+_STOP_SECONDS = 1.0
 #: A thread ends after this long without deliveries, so that it does not keep alive a worker that was never closed.
 _IDLE_SECONDS = 60.0
 _OUTAGES = TransportError, DatabaseUnavailable, StaleConsumer
@@ -47,10 +50,12 @@ class Renewal:
         deliveries: Deliveries,
         checkpointer: Checkpointer,
         lanes: LaneOwnership | None,
+        stop: StopRecorder,
         is_stalled: Callable[[], bool],
     ) -> None:
         self._deliveries = deliveries
         self._checkpointer = checkpointer
+        self._stop = stop
         self._is_stalled = is_stalled
         self._was_suspended = False  # at the last renewal of the claims
         self._lost: set[tuple[str, str]] = set()  # stream and receipt of the lost claims that were already logged
@@ -59,6 +64,7 @@ class Renewal:
         self._checkpoints = _Tasks("renew-checkpoints", deliveries)
         seconds = context.settings.claim_seconds / _RENEWALS
         self._redis.every(seconds, "renew claims", self._renew_claims)
+        self._redis.every(_STOP_SECONDS, "record the stop request", self._record_stop)
         self._checkpoints.every(
             context.settings.takeover_seconds / CHECKS_PER_TAKEOVER, "renew checkpoints", self._touch_checkpoints
         )
@@ -79,6 +85,7 @@ class Renewal:
         """Call after fetching deliveries."""
         if self._was_suspended and not self._is_stalled():  # the thread may be idle, and so miss the progress
             self._was_suspended = False
+        self._stop.mark_responsive()
         self._redis.start()
         self._postgres.start()
         self._checkpoints.start()
@@ -96,6 +103,10 @@ class Renewal:
     def _unless_suspended(self, renew: Callable[[], None]) -> None:
         if not self.is_suspended:
             renew()
+
+    def _record_stop(self) -> None:
+        if not self._checkpointer.is_replaced:  # it would renew the claims
+            self._unless_suspended(self._stop.record)
 
     def _renew_claims(self) -> None:
         is_suspended = self._is_stalled() and self._checkpointer.has_active_peer()

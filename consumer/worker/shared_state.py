@@ -30,6 +30,7 @@ _HEARTBEAT = 62_464
 _MAINTENANCE = _FLAGS  # a double
 _PROGRESS = _FLAGS + 8  # a byte
 _FATAL = _FLAGS + 9  # a byte
+_SUPERVISOR_STOPPING = _FLAGS + 10  # a byte
 _RECOVERED = _FLAGS + 12  # an unsigned int
 _MAX_RUNNING_BYTES: Final = _NAME - 8
 #: Values of the running section's validity byte.
@@ -119,6 +120,17 @@ class WorkerState:
     @maintenance_due.setter
     def maintenance_due(self, due: float) -> None:
         struct.pack_into("d", self._memory, _MAINTENANCE, due)
+
+    # --- the supervisor writes ---
+
+    def mark_supervisor_stopping(self) -> None:
+        """Record that the supervisor is stopping all its workers."""
+        self._memory[_SUPERVISOR_STOPPING] = 1
+
+    @property
+    def would_be_replaced(self) -> bool:
+        """Whether the worker has a supervisor that is not stopping."""
+        return bool(self.supervisor) and not self._memory[_SUPERVISOR_STOPPING]
 
     # --- others read ---
 

@@ -54,6 +54,8 @@ CREATE TABLE consumer_retention (
     has_on_dead       boolean,               -- whether it has an on_dead callback or runs Django's tasks;
                                              -- NULL if unknown
     start_time        timestamptz,           -- with start="latest", its first start on the topic, by the Redis clock
+    schedules         jsonb       NOT NULL DEFAULT '{}',  -- the type of every schedule that the consumer has had, with
+                                                          -- its definition while it is a schedule of this topic
     CONSTRAINT consumer_retention_pkey PRIMARY KEY (consumer, topic)
 );
 
@@ -121,6 +123,9 @@ CREATE TABLE message_failures (
     dead_letter     text,                  -- a dead letter that awaits the on_dead callback, as JSON
     priority        text        NOT NULL DEFAULT 'normal',  -- a job's priority: high, normal or low; normal for an
                                                             -- event
+    started_at      timestamptz,           -- when a schedule's run first started; NULL for other events
+    due_set_at      timestamptz DEFAULT clock_timestamp(),  -- when next_attempt_at was set; reliable only for a
+                                                            -- schedule's run
     CONSTRAINT message_failures_pkey PRIMARY KEY (id),
     CONSTRAINT message_failures_event UNIQUE (consumer, event_id)
 );
@@ -155,6 +160,13 @@ CREATE INDEX message_failures_gap ON message_failures (consumer, topic, key, ver
 CREATE INDEX message_failures_lease ON message_failures
     (consumer COLLATE "C", ((starts > 0)::integer), priority, next_attempt_at, id)
     WHERE next_attempt_at IS NOT NULL;
+
+-- The runs of each schedule, in the order in which they take turns. A run's ID ends with a digest of its consumer, type
+-- and tick, which tells it from an enqueued job of the same type. The collation keeps other indexes from matching.
+-- The first condition holds only for jobs, so that no event's payload is read.
+CREATE INDEX message_failures_runs ON message_failures (consumer COLLATE "C", type, (lease IS NULL), event_id)
+    WHERE stream_id = event_id::text AND cardinality(fields) = 8 AND substr(uuid_send(event_id), 10)
+        = substr(sha256(consumer::bytea || ' '::bytea || fields[6] || ' '::bytea || fields[8]), 4, 7);
 
 -- For an operator's search by key, like dead_letters_key and failure_history_key. The hash accepts keys of any length.
 -- Blocked events are many, and are left out. The first condition keeps other queries from using the index.
@@ -402,18 +414,20 @@ CREATE TABLE consumer_gaps (
 -- The progress of each periodic job's schedule.
 --
 -- Invariants:
--- * checked_until only advances, in the statement that inserts the job for a tick that it passes. A tick therefore
---   becomes a job at most once, even after its ledger row has expired.
+-- * A tick becomes a job only if it is after checked_until or in a skipped period, and the statement that inserts the
+--   job ends that. checked_until never moves back. A tick therefore becomes a job at most once, whatever the clock
+--   does, and even after its ledger row has expired.
 -- * A statement inserts at most one job, and only after the previous one has finished, so runs do not overlap.
 CREATE TABLE consumer_schedules (
     consumer      text        NOT NULL,
     type          text        NOT NULL,  -- the job type
     definition    text        NOT NULL,  -- the cron expression and time zone, or the interval; empty if removed
     checked_until timestamptz NOT NULL,  -- ticks up to this time have become jobs or were skipped
-    next_tick     timestamptz NOT NULL,  -- the first tick after checked_until
+    next_tick     timestamptz NOT NULL,  -- the next tick that is to become a job
     last_tick     timestamptz,           -- the latest tick that became a job, or when an operator added a run
     last_job_id   uuid,                  -- the ID of that job
     topic         text,                  -- of its queue; NULL if unknown
+    skipped       jsonb       NOT NULL DEFAULT '[]',  -- periods before checked_until in which no tick has become a job
     CONSTRAINT consumer_schedules_pkey PRIMARY KEY (consumer, type)
 );
 
@@ -421,7 +435,8 @@ CREATE TABLE consumer_schedules (
 -- with the job. Starting the call adds a started row and keeps the first.
 --
 -- Invariants:
--- * A call is superseded only by a waiting call, in a statement that sees both. The call that runs therefore starts
+-- * A call that has run_at or has started is replaced once a later call of its key has committed, however that ends.
+-- * A call supersedes others only until it starts, in a statement that sees both. The call that runs therefore starts
 --   after every call that it replaces has committed.
 -- * Producers only insert, and their rows never conflict, so they wait for nobody.
 CREATE TABLE consumer_unique_calls (
@@ -449,4 +464,4 @@ CREATE TABLE consumer_schema_version (
     CONSTRAINT consumer_schema_version_pkc PRIMARY KEY (version_num)
 );
 
-INSERT INTO consumer_schema_version VALUES ('consumer_0025');
+INSERT INTO consumer_schema_version VALUES ('consumer_0027');

@@ -13,7 +13,7 @@ import inspect
 from collections import deque
 from collections.abc import Callable, Iterable, Mapping
 from contextlib import suppress
-from datetime import datetime
+from datetime import datetime, time
 from decimal import Decimal
 from typing import Any, Final, NamedTuple
 from uuid import UUID
@@ -30,9 +30,12 @@ _JSON_TYPES: Final = frozenset([str, int, float, bool, type(None), list, dict])
 _COMMON_SCALARS: Final = frozenset([str, int, float, bool, type(None), Decimal, datetime, UUID])
 _SEQUENCES: Final = (list, tuple, deque)
 _SETS: Final = (set, frozenset)
+_TIMES: Final = (datetime, time)
 
 
-def check_equal(given: Any, received: Any, path: str, *, is_event: bool = False, is_untyped: bool = False) -> None:
+def check_equal(
+    given: Any, received: Any, path: str, *, is_event: bool = False, is_untyped: bool = False
+) -> list[datetime | time]:
     """Verify that a value arrives as it was sent. A tuple may arrive as a list, and a datetime in another zone.
 
     Args:
@@ -40,13 +43,32 @@ def check_equal(given: Any, received: Any, path: str, *, is_event: bool = False,
             has tags for the former, and must receive what a direct call would.
         is_untyped: `contains_any` for the declared type of the value.
 
+    Returns:
+        The datetimes and times in `given`, so that a task need not search for zones. Of a dictionary's keys, only
+        those in a pydantic object are certain to be included; plain JSON allows no others.
+
     Raises:
         InvalidEvent: The values differ. The error has the path of the first difference.
     """
+    comparison = _Comparison(is_event)
     try:
-        _Comparison(is_event).compare(given, received, is_untyped)
+        comparison.compare(given, received, is_untyped)
     except _Difference as difference:
         raise InvalidEvent(path + difference.path, difference.rule) from None
+    return comparison.times
+
+
+def compared_values(value: Any) -> dict[str, Any] | None:
+    """Return the fields that are part of a record's value, by name, or None if it is not a record."""
+    fields = _compared_fields(value.__class__)
+    if fields is None:
+        return None
+    values = {}
+    for name, _, is_excluded in fields:
+        member = field_value(value, name)
+        if is_excluded is None or not is_excluded(member):
+            values[name] = member
+    return values
 
 
 class _Difference(Exception):
@@ -67,6 +89,7 @@ class _Field(NamedTuple):
 class _Comparison:
     is_event: bool
     is_in_model: bool = False  #: pydantic has written the value
+    times: list[datetime | time] = dataclasses.field(default_factory=list)
 
     def compare(self, given: Any, received: Any, is_untyped: bool) -> None:
         kind = received.__class__
@@ -79,7 +102,8 @@ class _Comparison:
         elif isinstance(received, _SETS) and isinstance(given, _SETS):
             self._compare_set(given, received, is_untyped)
         elif _is_equal(given, received):
-            return
+            if isinstance(given, _TIMES):
+                self.times.append(given)
         elif self.is_event and is_untyped and kind in _JSON_TYPES and type(given) is not kind:
             self._compare_as_json(given, received)
         else:
@@ -88,7 +112,10 @@ class _Comparison:
     def _compare_members(self, members: Iterable[tuple[Any, Any, Any, bool]], step: str) -> None:
         """Compare (key, given, received, is_untyped) tuples. `step` formats a key as part of a path."""
         for key, given, received, is_untyped in members:
-            if type(given) is type(received) and type(given) in _COMMON_SCALARS and given == received:
+            kind = type(given)
+            if kind is type(received) and kind in _COMMON_SCALARS and given == received:
+                if kind is datetime:
+                    self.times.append(given)
                 continue
             try:
                 self.compare(given, received, is_untyped)
@@ -103,6 +130,8 @@ class _Comparison:
         self._compare_members(((index, item, other, is_untyped) for index, (item, other) in pairs), "[{}]")
 
     def _compare_mapping(self, given: Mapping[Any, Any], received: Mapping[Any, Any], is_untyped: bool) -> None:
+        if self.is_in_model and not self.is_event:
+            self.times.extend(key for key in given if isinstance(key, _TIMES))
         if given.keys() == received.keys():
             others: Iterable[Any] = map(received.__getitem__, given)
         elif self._matches(list(given), list(received), is_untyped):  # the keys are equal as instants or as JSON
@@ -145,7 +174,7 @@ class _Comparison:
                 members.append((name, value, field_value(received, name), is_untyped))
         comparison = self
         if not self.is_in_model and is_pydantic(kind):
-            comparison = _Comparison(self.is_event, is_in_model=True)
+            comparison = _Comparison(self.is_event, is_in_model=True, times=self.times)
         try:
             comparison._compare_members(members, ".{}")
         except _Difference as difference:

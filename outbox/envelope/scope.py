@@ -22,6 +22,11 @@ def scope_of(headers: Mapping[str, str]) -> ContextScope:
     return tuple([(name, headers[name]) for name in _scope_names(listed) if name in headers])
 
 
+def names_scope(listed: str) -> bool:
+    """Return whether the value of a `CONTEXT_HEADER` lists a name of the scope."""
+    return bool(listed and _scope_names(listed))
+
+
 def scope_headers(headers: Mapping[str, str]) -> dict[str, str]:
     """Return headers whose context is the scope of `headers`."""
     return {name: value for name, value in headers.items() if name != REQUEST_ID}

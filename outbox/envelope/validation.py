@@ -171,6 +171,7 @@ def to_utc(name: str, instant: datetime) -> datetime:
         raise InvalidEvent(name, _YEAR_RULE) from None
 
 
+LATEST_TIME = datetime.max.replace(tzinfo=UTC)
 _YEAR_RULE = "must be between the years 1 and 9999, in UTC"
 
 

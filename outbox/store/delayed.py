@@ -8,10 +8,11 @@ from __future__ import annotations
 import uuid
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass
-from datetime import datetime
+from datetime import UTC, datetime
 
 from psycopg.types.json import Jsonb
 
+from outbox.envelope.validation import LATEST_TIME
 from outbox.postgres.schema import is_readable
 from outbox.store.statements import Connection, Queries
 
@@ -130,9 +131,13 @@ class DelayedQueries(Queries):
         """Return the jobs' copies, or none if the table is unreadable. One primary key probe per job and topic."""
         if not is_readable(connection, self._sql.schema, "outbox_delayed"):
             return {}
+        # A due time can be in the year 10000, because it was rounded up, or only in the session's time zone.
         query = self._sql("""
-            SELECT event_id, topic, created_at, due_at FROM {outbox_delayed}
+            SELECT event_id, topic, created_at, least(due_at, %s) AT TIME ZONE 'UTC' FROM {outbox_delayed}
             WHERE topic = ANY (%s) AND event_id = ANY (%s)
         """)
-        rows = connection.execute(query, (list(self.topics(connection)), list(ids)), binary=True)
-        return {job_id: DelayedCopy(*row) for job_id, *row in rows}
+        rows = connection.execute(query, (LATEST_TIME, list(self.topics(connection)), list(ids)), binary=True)
+        return {
+            job_id: DelayedCopy(topic, recorded_at, due_at.replace(tzinfo=UTC))
+            for job_id, topic, recorded_at, due_at in rows
+        }

@@ -53,13 +53,13 @@ class SafeError:
         self._sensitive = {id(one): found for one in self._attached if (found := _examine(one))}
         self.filter = ValueFilter(self._sensitive.values())
 
-    def summary(self) -> str:
-        """Return the class and message on one line."""
-        return self._line(self._error)
+    def summary(self, member: BaseException | None = None) -> str:
+        """Return the class and message on one line: of the exception, or of the given member of this group."""
+        return self._line(self._error if member is None else member)
 
-    def causes(self) -> list[str]:
+    def causes(self, omit: BaseException | None = None) -> list[str]:
         """Return a line like `summary` for each cause, context and group member, outermost first."""
-        return [self._line(one) for one in self._visible()[1:]]
+        return [self._line(one) for one in self._visible()[1:] if one is not omit]
 
     def traceback(self) -> str:
         """Return the traceback for storage, from the application's code, shortened in the middle if it is too long."""

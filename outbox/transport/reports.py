@@ -171,16 +171,32 @@ class Pause:
 
 
 @dataclass(frozen=True, slots=True)
+class BlockingRun:
+    """The unfinished run of a schedule, for which a due tick or another run is waiting.
+
+    Attributes:
+        state: A ``waiting`` run needs only a free worker, and a ``parked`` one a worker that has its function.
+        seconds: How long it has kept them waiting. The time before its first start does not count, once it has started.
+    """
+
+    job_id: str
+    state: Literal["waiting", "running", "retrying", "postponed", "parked"]
+    seconds: float
+
+
+@dataclass(frozen=True, slots=True)
 class ScheduleSummary:
     """A periodic job. Its runs are the scheduled times, in ISO 8601 format; `last_run` is None before the first.
 
     Attributes:
-        state: ``scheduled`` while `next_run` is in the future, and then ``due``. It is ``blocked`` if the last run
+        state: ``scheduled`` while `next_run` is in the future, and then ``due``. It is ``blocked`` if an earlier run
             delays it, and ``overdue`` if no worker has created its job.
         last_outcome: ``waiting``, ``running``, ``retrying``, ``completed``, ``failed`` or ``cancelled``. None if the
             last run was discarded or its ledger row has expired.
         queue: None until a worker of a version that stores it has run.
         overdue_seconds: How long a run has been waiting for a worker to create or start its job. 0 if none is.
+        blocked_by: None unless a due tick or a run is waiting for another run.
+        is_ahead: It leaves out the ticks before `next_run`, which it passed while the database's clock was ahead.
     """
 
     type: str
@@ -192,6 +208,8 @@ class ScheduleSummary:
     last_job_id: str | None = None
     queue: str | None = None
     overdue_seconds: float = 0.0
+    blocked_by: BlockingRun | None = None
+    is_ahead: bool = False
 
     @classmethod
     def of(

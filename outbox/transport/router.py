@@ -17,6 +17,7 @@ from outbox.transport.queue import ListTransport
 from outbox.transport.redis.connect import connect
 from outbox.transport.redis.durability import max_wait_seconds
 from outbox.transport.reports import ConsumerReports
+from outbox.transport.stops import StopRecords
 from outbox.transport.stream import StreamTransport
 from outbox.transport.types import Claim, Delivery, Marker, Part, ServerFacts, Settled, StreamInfo, StreamState, Wait
 from outbox.transport.workers import WorkerRegistry
@@ -41,6 +42,7 @@ class Router:
         delays: Lets the relay keep long-delayed jobs in PostgreSQL.
         reports: The consumers' status reports.
         workers: The list of running workers.
+        stops: The workers that were asked to stop while they held leases.
         losses: Each outbox's latest data loss in Redis.
     """
 
@@ -58,6 +60,7 @@ class Router:
         self.delays = lists.delays
         self.reports = ConsumerReports(streams.servers, streams.prefix)
         self.workers = WorkerRegistry(streams.servers, streams.prefix)
+        self.stops = StopRecords(streams.servers, streams.prefix)
         self.losses = LossRecords(streams.servers, streams.prefix)
 
     @classmethod

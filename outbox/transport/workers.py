@@ -39,13 +39,17 @@ end"""
 
 @dataclass(frozen=True, slots=True)
 class RunningCall:
-    """A handler call that has run for `seconds`. The topic, type and ID are those of the first of its `events`."""
+    """A handler call that has run for `seconds`. The topic, type and ID are those of the first of its `events`.
+
+    `timeout_seconds` is None if the handler has no timeout, or if the worker's release does not report it.
+    """
 
     topic: str
     type: str
     id: uuid.UUID
     events: int
     seconds: float
+    timeout_seconds: float | None = None
 
 
 @dataclass(frozen=True, slots=True)

@@ -5,6 +5,7 @@ from __future__ import annotations
 import secrets
 from collections.abc import Iterator
 from contextlib import closing
+from datetime import timedelta
 
 import psycopg
 import pytest
@@ -13,7 +14,10 @@ from psycopg.conninfo import conninfo_to_dict, make_conninfo
 from sqlalchemy.orm import sessionmaker
 
 from consumer import Consumer, Envelope, Order, Reject, Retry
+from consumer.ledger import Ledger
+from consumer.ledger.schedules import Schedules
 from consumer.processing.processor import Processor
+from consumer.schedules import Interval, Schedule
 from outbox import Event, record
 from outbox.postgres import connections, schema
 from outbox.relay import Relay
@@ -126,3 +130,10 @@ def test_ordered_event_is_applied_or_stored(
     for _ in events:
         assert set(again(processor, tables)) <= {DEAD, RETRY}
     assert len(tables.dead) == len(events) - len(applied)
+
+
+def test_schedule_can_have_a_name_that_is_not_ascii(tables: Database) -> None:
+    schedule = Schedule("café", "queue/bills", Interval(timedelta(days=1)), catch_up=False)
+    Ledger(tables.consumer).retention.register(tables.connection, 60, {schedule.topic: (None, 0)}, schedules=[schedule])
+    known, _ = Schedules(tables.consumer).names(tables.connection, [schedule.topic])
+    assert known == {"café"}

@@ -106,11 +106,12 @@ def test_each_schedule_runs_its_latest_missed_tick(
     def has_finished() -> bool:
         worker.run_once()
         printed.extend(capsys.readouterr().out.splitlines())
-        return len(printed) >= 4
+        return len(printed) >= 5
 
     with closing(Worker(reports, ConsumerSettings(**settings, block_seconds=0.05))) as worker:
         eventually(has_finished)
-    hourly, weekly, digests, heartbeat, *_ = sorted(printed)
+    billing, hourly, weekly, digests, heartbeat, *_ = sorted(printed)
+    assert billing.startswith("billing the day before")
     assert hourly == weekly == "deleting reports older than 30 days"
     assert datetime.fromisoformat(digests.partition(" up to ")[2]).astimezone(ZoneInfo("Europe/Berlin")).hour == 3
     assert heartbeat == "ten seconds have passed"

@@ -22,7 +22,7 @@ REQUIRED = {
     "endurance ARGS=--sabotage": ("sabotages", 1),
     "fuzz": ("inputs", 200_000),
     "matrix": ("cells", len(matrix.cells())),
-    "models": ("restore steps", 500),
+    "models": ("jobs steps", 500),
     "sabotage": ("sabotages", 1),
     "sabotage ARGS='--by core'": ("sabotages", 1),
     "soak": ("faults", 50),

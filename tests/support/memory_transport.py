@@ -161,6 +161,7 @@ class MemoryTransport:
         read=_empty, write=_nothing, write_pending_gaps=_nothing, write_refused_topics=_nothing, write_refusal=_nothing
     )
     workers = SimpleNamespace(read=list, write=_nothing, delete=_nothing, purge=_nothing)
+    stops = SimpleNamespace(add=_nothing, has=_nothing)
 
     def __init__(self) -> None:
         self._streams: dict[str, _Stream] = {}

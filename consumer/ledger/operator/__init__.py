@@ -7,5 +7,6 @@
 * `activity`: counts of the last day, for the dashboard's charts.
 * `inspection`, `event_records`: read-only queries for the outbox commands, on consumers and on single events.
 * `gap_reports`: descriptions of gaps.
+* `schedule_reports`: descriptions of schedules.
 * `outcome_reports`: the outcomes that a worker reports to producers.
 """

@@ -17,8 +17,10 @@ import uuid
 from collections.abc import Iterable, Sequence
 from typing import LiteralString, NamedTuple
 
+from consumer.ledger.admission import REPLACED_CALLS
 from consumer.ledger.processed import cancellation_lock
 from consumer.ledger.statements import IS_RUNNING, Connection, ConsumerQueries, milliseconds, uuid_array
+from outbox.extension import ReplacedCall
 from outbox.transport.reports import LOST
 
 #: A dead letter's topic. In rows that predate the column, it is derived from the stream name.
@@ -49,6 +51,11 @@ class DeadLetterRow(NamedTuple):
     event_id: uuid.UUID | None
     is_truncated: bool
     is_lost_and_versioned: bool
+
+
+def _valid_ids(ids: Iterable[str]) -> str:
+    """Return the well-formed IDs as an array literal."""
+    return "{" + ",".join(filter(_UUID.fullmatch, ids)) + "}"
 
 
 def placeholder_consumer(topic: str) -> str:
@@ -100,8 +107,12 @@ class OperatorActions(ConsumerQueries):
         statement = """
             SELECT event_id::text, outcome FROM {processed_messages} WHERE consumer = %s AND event_id = ANY (%s::uuid[])
         """
-        array = "{" + ",".join(filter(_UUID.fullmatch, ids)) + "}"
-        return dict(self._run(connection, statement, (self.consumer, array)).fetchall())
+        return dict(self._run(connection, statement, (self.consumer, _valid_ids(ids))).fetchall())
+
+    def replaced_calls(self, connection: Connection, ids: Iterable[str]) -> dict[str, ReplacedCall]:
+        """Return the replaced calls that have no outcome yet. Uses consumer_unique_calls_waiting."""
+        rows = self._run(connection, REPLACED_CALLS, {"consumers": [self.consumer], "ids": _valid_ids(ids)})
+        return {str(job_id): ReplacedCall(*row) for job_id, *row in rows}
 
     def is_retry_running(self, connection: Connection, event_id: uuid.UUID) -> bool:
         """Return whether a worker has taken an event from message_failures. Uses message_failures_event."""

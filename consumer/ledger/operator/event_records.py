@@ -9,16 +9,17 @@ import uuid
 from collections.abc import Callable, Iterable, Sequence
 from typing import LiteralString, TypeVar
 
+from consumer.ledger.admission import REPLACED_CALLS
 from consumer.ledger.operator.inspection import consumer_names, records_reuse
 from consumer.ledger.session import read_only_snapshot
 from consumer.ledger.statements import Connection, execute, qualify
 from consumer.ledger.versions import SEQUENCE, SHARED
-from outbox.extension import EventRecords, FailureRecord, KeyVersion, LedgerRow, PastFailure
+from outbox.extension import EventRecords, FailureRecord, KeyVersion, LedgerRow, PastFailure, ReplacedCall
 from outbox.postgres.schema import is_readable
 
 T = TypeVar("T")
 
-#: The tables that `event_records` requires. failure_history is optional, so that it works before `consumer migrate`.
+#: The tables that `event_records` requires. The others are optional, so that it works before `consumer migrate`.
 _TABLES = ("processed_messages", "dead_letters", "message_failures", "consumer_key_backlog", "entity_versions")
 
 _LEDGER: LiteralString = """
@@ -94,11 +95,20 @@ def event_records(
         history = {}
         if is_readable(connection, schema, "failure_history"):
             history = by_event(_HISTORY, PastFailure)
+        replaced = {}
+        if is_readable(connection, schema, "consumer_unique_calls"):
+            replaced = by_event(REPLACED_CALLS, ReplacedCall)
         versions = []
         if key and records_reuse(connection, schema):
             versions = _key_versions(connection, schema, key)
     return EventRecords(
-        consumers=sorted(names), ledger=ledger, dead=dead, waiting=waiting, history=history, versions=versions
+        consumers=sorted(names),
+        ledger=ledger,
+        dead=dead,
+        waiting=waiting,
+        history=history,
+        replaced=replaced,
+        versions=versions,
     )
 
 

@@ -14,9 +14,9 @@ from psycopg.rows import tuple_row
 
 from consumer.ledger.gaps import list_gaps
 from consumer.ledger.operator.gap_reports import summarize_gap
+from consumer.ledger.operator.schedule_reports import list_schedules
 from consumer.ledger.pauses import list_pauses
 from consumer.ledger.retries import POSTPONED, UNREADABLE
-from consumer.ledger.schedules import list_schedules
 from consumer.ledger.statements import execute, qualify
 from outbox.envelope import QUEUE_PREFIX
 from outbox.postgres.partitioned_table import relation_sizes

@@ -67,7 +67,8 @@ class WaitingActions(ConsumerQueries):
     def make_due(self, connection: Connection, numbers: Sequence[int]) -> None:
         """Make locked rows due now. Their counters stay."""
         statement = """
-            UPDATE {message_failures} SET lease = NULL, next_attempt_at = least(next_attempt_at, clock_timestamp())
+            UPDATE {message_failures} SET lease = NULL, next_attempt_at = least(next_attempt_at, clock_timestamp()),
+                due_set_at = clock_timestamp()
             WHERE id = ANY (%s::bigint[])
         """
         self._run(connection, statement, (list(numbers),))
@@ -95,6 +96,7 @@ class WaitingActions(ConsumerQueries):
         statement = f"""
             UPDATE {{message_failures}} SET
                 reason = 'failed', lease = NULL, starts = 0, next_attempt_at = clock_timestamp(), give_up_at = NULL,
+                due_set_at = clock_timestamp(),
                 dead_letter = json_build_object(
                     'reason', %s::text, 'error', {_ERROR}, 'attempts', attempts, 'error_class', error_class,
                     'causes', causes, 'traceback', traceback, 'payload_dropped', false)::text

@@ -47,6 +47,7 @@ class JobDetails:
         outcomes: Ledger outcomes by consumer.
         waiting, dead: Tuples of consumer, row and raw fields.
         is_running: A worker is running the row in `waiting`, which is a retry or a periodic job.
+        is_replaced: It is a unique call that is still queued, and that a worker will skip.
     """
 
     id: uuid.UUID
@@ -56,6 +57,7 @@ class JobDetails:
     waiting: list[tuple[str, FailedMessage, list[bytes]]]
     dead: list[tuple[str, FailedMessage, list[bytes]]]
     is_running: bool
+    is_replaced: bool
 
     @property
     def outbox(self) -> str | None:
@@ -191,11 +193,20 @@ class JobAdmin:
         return outcomes
 
     def outdated(self, queue: str, status: str, ids: Collection[str]) -> Collection[str]:
-        """Return the jobs that Redis lists as queued although they have an outcome, as it does after data loss.
+        """Return the jobs that Redis lists as queued although they are replaced or, after data loss, have an outcome.
 
         In a queue without a consumer they stay listed, because only another cancellation removes them.
         """
-        return self.outcomes(queue, ids) if status in ("ready", "delayed") and self.owners[queue] else ()
+        if status not in ("ready", "delayed") or not self.owners[queue]:
+            return ()
+        outdated = set(self.outcomes(queue, ids))
+        calls = Operations(self.ledger_name(queue), self.schema).actions.replaced_calls(self.connection, ids)
+        candidates = list(calls)
+        for first in range(0, len(candidates), _PAGE):
+            for job in self.lists.bulk.states(queue, candidates[first : first + _PAGE]):
+                if calls[str(job.id)].applies_to(job.fields):
+                    outdated.add(str(job.id))
+        return outdated
 
     def find_jobs(
         self, texts: Sequence[str], consumers: Sequence[str], queues: Sequence[str], *, unseen: bool = False
@@ -229,11 +240,14 @@ class JobAdmin:
         outcomes: dict[str, str] = {}
         waiting: list[tuple[str, FailedMessage, list[bytes]]] = []
         dead: list[tuple[str, FailedMessage, list[bytes]]] = []
+        is_replaced = False
         for consumer in consumers:
             operations, selection = Operations(consumer, self.schema), Selection(events=(job_id,))
             with read_only_snapshot(self.connection):
                 for outcome in operations.actions.outcomes(self.connection, [job_id], lock=False).values():
                     outcomes[consumer] = outcome
+                for call in operations.actions.replaced_calls(self.connection, [str(job_id)]).values():
+                    is_replaced |= state is not None and call.applies_to(state.fields)
                 for query, into in (
                     (operations.waiting_with_fields, waiting),
                     (operations.dead_letters_with_fields, dead),
@@ -247,7 +261,7 @@ class JobAdmin:
             Operations(consumer, self.schema).actions.is_retry_running(self.connection, job_id)
             for consumer, _, _ in waiting
         )
-        return JobDetails(job_id, queue, state, outcomes, waiting, dead, is_running)
+        return JobDetails(job_id, queue, state, outcomes, waiting, dead, is_running, is_replaced)
 
     def _in_redis(self, queue: str, job_id: uuid.UUID) -> JobState | None:
         if self.redis_error is None:
@@ -305,6 +319,8 @@ def status_of(job: JobDetails) -> str:
     """Return a job's status. PostgreSQL takes precedence over Redis, once its commit is known to be durable."""
     if job.is_running:
         return "running"
+    if job.is_replaced:
+        return "cancelled"
     if job.waiting or job.dead:
         return "waiting" if job.waiting else "failed"
     if job.state and job.state.status == "running" and "applied" in job.outcomes.values():

@@ -63,7 +63,7 @@ class DirectCaller:
             with self._span(item), RestoredContext(item.event.headers), self._request():
                 item.result = call_without_transaction(item.handler, item.event, partial(self._overdue, [item]))
         except Exception as error:
-            item.fail(error, cause_of(error, item.handler.retry.retry_on))
+            item.fail(error, cause_of(item, error))
         else:
             item.advance(CALLED)
         finally:
@@ -84,7 +84,7 @@ class DirectCaller:
                 overdue = partial(self._overdue, [item])
                 item.result = await call_without_transaction_async(item.handler, item.event, overdue)
         except Exception as error:
-            item.fail(error, cause_of(error, item.handler.retry.retry_on))
+            item.fail(error, cause_of(item, error))
         else:
             item.advance(CALLED)
         finally:

@@ -12,7 +12,7 @@ from typing import Final
 import psycopg
 import sqlalchemy
 
-from consumer.handlers.retry_later import requested_delay
+from consumer.handlers.retry_later import leaves, requested_delay
 from outbox.errors import DatabaseUnavailable, Reject
 from outbox.retry import UNAVAILABLE_SQLSTATES
 from outbox.text.exceptions import SafeError, storable
@@ -71,7 +71,12 @@ def can_rerun(error: BaseException) -> bool:
 
 def follows_conflict(error: BaseException) -> bool:
     """Whether the error wraps a serialization failure or deadlock, unless the handler has rejected the event."""
-    return not isinstance(error, Reject) and any(sqlstate(link) in _CONFLICTS for link in chain(error))
+    return not is_rejection(error) and any(sqlstate(link) in _CONFLICTS for link in chain(error))
+
+
+def is_rejection(error: BaseException) -> bool:
+    """Whether the error is a `Reject`, or a group that has nothing else."""
+    return all(isinstance(leaf, Reject) for leaf in leaves(error))
 
 
 def timed_out(error: BaseException) -> bool:

@@ -18,8 +18,7 @@ from dataclasses import replace
 from consumer.handlers import Consumer, FailureDetails, Registered
 from consumer.ledger import DeadLetter
 from consumer.ledger.dead_letters import pending_retry
-from consumer.processing.failures.errors import brief
-from consumer.processing.failures.policy import MAX_CALLBACK_STARTS
+from consumer.processing.failures.policy import MAX_CALLBACK_STARTS, describe
 from consumer.processing.outcomes import DEAD, DUPLICATE, RETRY, Cause, Item, Outcome
 
 _RETRY_SECONDS = 1.0
@@ -64,7 +63,7 @@ def _finish(item: Item, letter: DeadLetter) -> Outcome:
         item.next_retry = replace(pending_retry(letter), seconds=_RETRY_SECONDS, starts=row.starts)
         return RETRY
     if failure:
-        note = f"The on_dead callback failed: {brief(failure.error)}{failure.advice_suffix}"
+        note = f"The on_dead callback failed: {describe(item, failure)}"
         traceback = f"{letter.traceback}\n{note}" if letter.traceback else note
         letter = replace(letter, traceback=traceback)
     item.dead_letter = letter

@@ -10,6 +10,7 @@ from consumer.handlers.options import JITTER, backoff_seconds
 from consumer.ledger import MAX_EVENT_BYTES, DeadLetter, ScheduledRetry, size
 from consumer.ledger.retries import POSTPONED
 from consumer.processing.failures.errors import class_name, is_transient, location
+from consumer.processing.failures.groups import deciding_error
 from consumer.processing.outcomes import DEAD, PARKED, RETRY, Cause, Failure, Item, Outcome
 from outbox.text.exceptions import SafeError
 
@@ -18,6 +19,7 @@ MAX_CALLBACK_STARTS: Final = 3
 #: Minimum delay of `RetryLater`, so that ``Retry-After: 0`` does not cause a busy loop.
 _MIN_DELAY_SECONDS = 0.1
 MAX_ERROR_CHARACTERS: Final = 1000
+_NO_POLICY: Final = Retry()
 #: Dead-letter reasons of the causes that count against `ProcessingLimits.max_deliveries`.
 CRASH_REASONS: Final = {Cause.CONNECTION: "connection_lost", Cause.PROCESS: "process_died"}
 
@@ -35,9 +37,25 @@ class ProcessDied(Exception):
     """The process died while handling the event."""
 
 
-def cause_of(error: BaseException, retry_on: tuple[type[BaseException], ...]) -> Cause:
-    """Classify a handler's error."""
-    return Cause.TRANSIENT if isinstance(error, retry_on) or is_transient(error) else Cause.EVENT
+def classified_error(item: Item, error: BaseException) -> BaseException:
+    """Return the error by which a failure of the item is classified and named. It differs only for a group."""
+    return deciding_error(error, _policy(item))
+
+
+def cause_of(item: Item, error: BaseException) -> Cause:
+    """Classify an error of the item's handler or `on_dead` callback."""
+    leaf = classified_error(item, error)
+    return Cause.TRANSIENT if isinstance(leaf, _policy(item).retry_on) or is_transient(leaf) else Cause.EVENT
+
+
+def describe(item: Item, failure: Failure) -> str:
+    """Describe the item's failure in one line, as `errors.brief` does, with its advice."""
+    return SafeError(failure.error).summary(classified_error(item, failure.error)) + failure.advice_suffix
+
+
+def _policy(item: Item) -> Retry:
+    """Return the policy whose exception classes apply. A handler's do not apply to the `on_dead` callback."""
+    return item.handler.retry if item.handler and not item.on_dead else _NO_POLICY
 
 
 def may_be_batch_outage(item: Item, error: BaseException) -> bool:
@@ -45,7 +63,7 @@ def may_be_batch_outage(item: Item, error: BaseException) -> bool:
     handler = item.handler
     if handler is None or not handler.batch or item.on_dead:
         return False
-    return isinstance(error, handler.retry.retry_on)
+    return isinstance(classified_error(item, error), handler.retry.retry_on)
 
 
 def retry_or_dead_letter(item: Item, failure: Failure, retry: Retry, limits: ProcessingLimits) -> Outcome:
@@ -61,13 +79,16 @@ def retry_or_dead_letter(item: Item, failure: Failure, retry: Retry, limits: Pro
     if failure.cause in CRASH_REASONS:
         starts = item.starts
     safe = SafeError(failure.error)
-    text = safe.summary() + _location_suffix(failure.error, item.handler) + failure.advice_suffix
-    kind = class_name(failure.error)
-    causes = safe.causes()
+    leaf = classified_error(item, failure.error)
+    # A leaf has no frame of the application if its task ran a library's coroutine.
+    place = _location_suffix(leaf, item.handler) or _location_suffix(failure.error, item.handler)
+    text = safe.summary(leaf) + place + failure.advice_suffix
+    kind = class_name(leaf)
+    causes = safe.causes(omit=leaf)
     traceback = safe.traceback()
     if size(item.delivery) > MAX_EVENT_BYTES:
         reason = "too_large"
-    elif counted and retry.rejects(failure.error):
+    elif counted and retry.rejects(leaf):
         reason = "rejected"
     elif counted and attempts >= retry.attempts:
         reason = "attempts"

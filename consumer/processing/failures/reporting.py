@@ -10,7 +10,7 @@ from consumer.ledger import DeadLetter, ScheduledRetry
 from consumer.ledger.versions import StoredVersion
 from consumer.processing.failures.advice import advice_for
 from consumer.processing.failures.errors import brief, exceeded_transaction_limit
-from consumer.processing.failures.policy import CRASH_REASONS, ProcessingLimits
+from consumer.processing.failures.policy import CRASH_REASONS, ProcessingLimits, classified_error, describe
 from consumer.processing.outcomes import APPLIED, DEAD, DUPLICATE, PARKED, RETRY, STALE, Cause, Failure, Item, Outcome
 from outbox.envelope import Envelope
 from outbox.envelope.context import context_of
@@ -152,7 +152,7 @@ class Reporter:
         elif failure.cause in CRASH_REASONS:
             counted = f"start {retry.starts} of {self._limits.max_deliveries}"
         identifier = event.id if event else item.delivery.receipt
-        summary = f"{identifier}{_context_text(event)}: {brief(failure.error)}{failure.advice_suffix}"
+        summary = f"{identifier}{_context_text(event)}: {describe(item, failure)}"
         level = logging.WARNING if failure.cause is Cause.TRANSIENT else logging.ERROR
         number = self._failures[level].record(_repeat_key(item, failure), summary)
         if number <= _INDIVIDUAL_FAILURES:
@@ -296,4 +296,4 @@ def _awaits_callback(item: Item) -> bool:
 
 def _repeat_key(item: Item, failure: Failure) -> RepeatKey:
     event_type = item.event.type if item.event else ""
-    return event_type, type(failure.error).__qualname__
+    return event_type, type(classified_error(item, failure.error)).__qualname__

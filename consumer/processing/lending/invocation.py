@@ -31,7 +31,7 @@ from consumer.processing.lending.leftovers import Attempt, current_attempt
 from consumer.processing.lending.loan import Hook, Loan, current_loan
 from consumer.processing.outcomes import JobResult
 from outbox.envelope import Envelope
-from outbox.errors import HandlerMisuse, Reject
+from outbox.errors import HandlerMisuse
 
 _T = TypeVar("_T")
 _NO_SAVEPOINT = "3B001"
@@ -104,7 +104,7 @@ class HandlerInvocation:
 
     def _hides_conflict(self, error: Exception) -> bool:
         """Whether a serialization failure has doomed the transaction, but the handler's error does not show it."""
-        if self.loan.failure is None or isinstance(error, Reject):
+        if self.loan.failure is None or errors.is_rejection(error):
             return False
         return errors.follows_conflict(self.loan.failure) and not errors.follows_conflict(error)
 

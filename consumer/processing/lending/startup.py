@@ -64,7 +64,7 @@ def check_handlers(consumer: Consumer, database: Database) -> None:
     # A statement that waits for another handler's lock would block the shared loop, and with it that handler.
     raise SettingsError(
         f"consumer {consumer.name}: its database is synchronous, so {names} must be a plain `def`, which can call "
-        "async code with asyncio.run()"
+        "async code with asyncio.run(). A task or job that needs no transaction can have transaction=False instead"
     )
 
 

@@ -15,6 +15,7 @@ from consumer.worker.batch_size import BatchSizer
 from consumer.worker.context import WorkerContext
 from consumer.worker.polling import Poller
 from consumer.worker.sources import RETRIES
+from consumer.worker.stops import release_if_interrupted
 from outbox import clock
 from outbox.scheduler import Timer
 from outbox.transport import Delivery
@@ -37,6 +38,7 @@ class RetryPoller:
     """Leases due events, including suspected poison messages if `suspects` is set."""
 
     def __init__(self, context: WorkerContext, poller: Poller, sizer: BatchSizer, suspects: bool) -> None:
+        self._context = context
         self._settings = context.settings
         self._state = context.state
         self._pace = context.pace
@@ -96,7 +98,10 @@ class RetryPoller:
         is_suspects_turn = idle or self._suspects_timer.is_due() or not self._takeover_end.is_due()
         suspects = self._lease_suspects and is_suspects_turn and self._suspect_lock.acquire()
         count = self._sizer.count(RETRIES)
-        found, seconds = self._gateway.lease(self._lease_seconds, count, suspects, self._token, except_topics)
+        while True:
+            found, seconds = self._gateway.lease(self._lease_seconds, count, suspects, self._token, except_topics)
+            if not (found and release_if_interrupted(self._context, found[0])):  # a suspect is leased alone
+                break
         has_suspect = bool(found) and found[0].starts > 1
         if suspects and not has_suspect:
             self._suspect_lock.release()

@@ -100,4 +100,11 @@ class WorkerListing:
 
 def _describe(call: HandlerCall, now: float) -> RunningCall:
     event = call.event
-    return RunningCall(event.topic, event.type[:_MAX_TYPE_LENGTH], event.id, len(call.items), now - call.started)
+    return RunningCall(
+        topic=event.topic,
+        type=event.type[:_MAX_TYPE_LENGTH],
+        id=event.id,
+        events=len(call.items),
+        seconds=now - call.started,
+        timeout_seconds=call.handler.timeout_seconds,
+    )

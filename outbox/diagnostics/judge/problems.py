@@ -45,9 +45,10 @@ BY_HARM: Final = (
     *("events-lost", "redis-data-lost", "table-unrecorded", "copy-unsynced", "database-copy", "consumer-gap", "doctor"),
     # A consumer has stopped, which can fill its stream.
     *("outbox-refused", "consumer-absent", "consumer-stalled", "consumer-paused"),
-    *("schedule-overdue", "operator-pause", "stream-paused"),
+    *("schedule-overdue", "schedule-blocked", "schedule-ahead", "operator-pause", "stream-paused"),
     # Failures.
-    *("consumer-failing", "dead-letters", "version-reused", "events-parked", "schedule-blocked", "consumer-retrying"),
+    *("consumer-failing", "dead-letters", "version-reused", "events-parked"),
+    *("schedule-blocked:warning", "consumer-retrying"),
     # Delays.
     *("backlog-old:warning", "group-missing", "jobs-orphaned", "consumer-gap:warning", "group-behind"),
     *("schedule-overdue:warning", "version-reused:warning", "events-parked:warning", "copy-unsynced:warning"),

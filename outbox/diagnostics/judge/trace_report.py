@@ -13,7 +13,7 @@ from outbox.diagnostics.judge.reported_outcomes import ReportedOutcome, describe
 from outbox.diagnostics.judge.states import ConsumerState
 from outbox.envelope import is_queue
 from outbox.errors import PayloadMismatch
-from outbox.extension import FailureRecord, KeyVersion, LedgerRow, PastFailure
+from outbox.extension import FailureRecord, KeyVersion, LedgerRow, PastFailure, ReplacedCall
 from outbox.store import DelayedCopy, OutboxRow, SealedBatch
 from outbox.text.counts import format_count
 from outbox.text.formatting import format_duration
@@ -100,7 +100,7 @@ class Trace:
         entry: The stream entry ID, or None if not found.
         groups: The stream's consumer groups.
         job: For a queue, the job's state in Redis, without its fields or result.
-        ledger, dead, waiting, history: Rows of the consumer tables. None if no database has readable ones.
+        ledger, dead, waiting, history, replaced: Rows of the consumer tables. None if no database has readable ones.
         redis_error: The error from a failed Redis request.
         delayed: The copy of a long-delayed job.
         outbox: The name of the outbox that was searched, if it has one.
@@ -143,6 +143,7 @@ class Trace:
     versions: list[KeyVersion] = field(default_factory=list)
     has_outbox: bool = True
     is_foreign: bool | None = None
+    replaced: list[ReplacedCall] | None = None
 
     @property
     def failure(self) -> FailureRecord | None:
@@ -493,6 +494,10 @@ def _job(found: Trace) -> Iterator[TraceStep]:
         text += f" until {_format_time(job.due_at)}"
     do = "" if state == "done" else f"see: consumer jobs show {job.queue} {found.id}"
     yield TraceStep(job.since, "queue", text, state, do)
+    if job.status == "cancelled":
+        for call in found.replaced or ():
+            text = f"will be skipped by {call.consumer}: another call with its unique key replaced it"
+            yield TraceStep(None, "consumer", text, consumer=call.consumer)
     for group in found.groups:
         consumer = _state_of(found, group.name)
         if job.status == "ready" and consumer and consumer.state != "running":

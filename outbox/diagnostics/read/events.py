@@ -13,14 +13,14 @@ from outbox.diagnostics.judge.trace_report import Trace
 from outbox.diagnostics.read.ledger import leftover_consumers
 from outbox.envelope import is_queue
 from outbox.errors import DatabaseUnavailable, TransportError
-from outbox.extension import EventRecords, FailureRecord, LedgerRow, PastFailure, consumer_extension
+from outbox.extension import EventRecords, FailureRecord, LedgerRow, PastFailure, ReplacedCall, consumer_extension
 from outbox.settings import RelaySettings
 from outbox.store import Connection, OutboxRow, groups_by_stream
 from outbox.transport import JobState, Marker, Router, batch_number, queue_of, stream_of, topic_of
 from outbox.transport.types import or_raise
 
 T = TypeVar("T")
-_Row = TypeVar("_Row", LedgerRow, FailureRecord, PastFailure)
+_Row = TypeVar("_Row", LedgerRow, FailureRecord, PastFailure, ReplacedCall)
 
 
 class QueryDatabases(Protocol):
@@ -141,6 +141,7 @@ def _current_records(records: EventRecords, leftovers: Collection[str]) -> Event
         dead=current(records.dead),
         waiting=current(records.waiting),
         history=current(records.history),
+        replaced=current(records.replaced),
         versions=[each for each in records.versions if each.consumer not in leftovers],
     )
 
@@ -157,6 +158,7 @@ def _with_records(site: Site, trace: Trace, records: Sequence[EventRecords]) -> 
         dead=rows(each.dead for each in records),
         waiting=rows(each.waiting for each in records),
         history=rows(each.history for each in records),
+        replaced=rows(each.replaced for each in records),
     )
     if recorded.stream is None and (failure := recorded.failure):
         stream = site.transport.namespace.localize(failure.stream)
@@ -181,12 +183,12 @@ def read_deliveries(transport: Router, traces: Sequence[Trace]) -> dict[uuid.UUI
 def _read_delivery(transport: Router, trace: Trace) -> DeliveryFacts:
     stream = trace.stream
     if stream is None:  # a job enqueued directly to Redis bypasses the outbox
-        jobs = (_read_job(transport, each.queue, trace.id) for each in transport.lists.queues())
+        jobs = (_read_job(transport, each.queue, trace) for each in transport.lists.queues())
         return DeliveryFacts(job=next(filter(None, jobs), None))
     marker = or_raise(transport.markers([stream])[stream])
     published = marker.seq if isinstance(marker, Marker) else None
     if is_queue(stream):
-        return DeliveryFacts(published_batch=published, job=_read_job(transport, queue_of(stream), trace.id))
+        return DeliveryFacts(published_batch=published, job=_read_job(transport, queue_of(stream), trace))
     if trace.batch is None or marker is None:
         return DeliveryFacts(published_batch=published)
     entry, _ = transport.streams.find(stream, trace.id, trace.batch.seq, trace.batch.sealed_at)
@@ -194,9 +196,11 @@ def _read_delivery(transport: Router, trace: Trace) -> DeliveryFacts:
     return DeliveryFacts(published_batch=published, entry=entry, standings=standings)
 
 
-def _read_job(transport: Router, queue: str, job_id: uuid.UUID) -> JobState | None:
-    """Return a job without its payload and result."""
-    job = transport.lists.job(queue, job_id)
+def _read_job(transport: Router, queue: str, trace: Trace) -> JobState | None:
+    """Return a job without its payload and result. A replaced call counts as cancelled, although it is still queued."""
+    job = transport.lists.job(queue, trace.id)
+    if job and any(call.applies_to(job.fields) for call in trace.replaced or ()):
+        job = replace(job, status="cancelled", since=None)
     return job and replace(job, fields={}, result=None)
 
 

@@ -65,7 +65,7 @@ class BulkJobs:
         return types
 
     def states(self, queue: str, ids: Sequence[str]) -> list[JobState]:
-        """Return the known jobs among up to 500 `ids`. They lack the result, and all fields but the type and key."""
+        """Return the known jobs among up to 500 `ids`. They lack the result, and the fields that may be large."""
         states = {}
         for stream in self.streams(queue):
             for each in self._scripts.on_queue(stream, INSPECT, "summaries", *ids):

@@ -13,6 +13,7 @@ import msgspec
 
 from outbox.envelope import Event
 from outbox.envelope.context import with_context
+from outbox.envelope.validation import LATEST_TIME
 from outbox.telemetry import tracing as otel
 from outbox.transport.naming import outbox_of, queue_of
 from outbox.transport.redis.scripts import msgpack_string
@@ -51,7 +52,10 @@ def decode_text(value: bytes) -> str:
 def _parse_timestamp(value: bytes | None) -> datetime | None:
     """Parse Unix time in milliseconds. Return None for a missing or invalid value."""
     try:
-        return datetime.fromtimestamp(float(value or 0) / 1000, UTC) if value and float(value) > 0 else None
+        seconds = float(value or 0) / 1000
+        if seconds >= LATEST_TIME.timestamp():  # a due time is rounded up, and can thus be in the year 10000
+            return LATEST_TIME
+        return datetime.fromtimestamp(seconds, UTC) if seconds > 0 else None
     except (ValueError, OverflowError, OSError):
         return None
 

@@ -46,7 +46,8 @@ if ARGV[1] == 'types' then
   end
   return {chunk and #chunk == limit and 1 or 0, cjson.encode(ids), cjson.encode(types)}
 elseif ARGV[1] == 'summaries' then
-  local names = {':status', ':since', ':added', ':due', ':count', ':by', ':error', 'type', 'subject', 'priority'}
+  local names = {':status', ':since', ':added', ':due', ':count', ':by', ':error',
+    'type', 'subject', 'priority', 'outboxcontext'}
   local found = {}
   for at = 2, #ARGV do
     local values, fields = job_fields(ARGV[at], unpack(names)), {}

@@ -196,6 +196,34 @@ def test_priority_delay_and_cancellation(site):
     assert site.shell(status) == [["FAILED", 0]]
 
 
+@pytest.mark.parametrize("use_tz", [True, False])
+@pytest.mark.parametrize("zone", ["Asia/Kolkata", "America/New_York"])
+def test_extreme_due_times(site, zone, use_tz):
+    site.configure(f"TIME_ZONE = {zone!r}; USE_TZ = {use_tz}")
+    [(database,)] = site.sql("SELECT current_database()")
+    site.sql(f"ALTER DATABASE \"{database}\" SET TimeZone = '{zone}'")
+    calls = site.shell(f"""
+        from datetime import UTC, datetime
+        from outbox import InvalidEvent
+        from shop.work import note
+        for time in datetime.min, datetime.max:
+            time = time.replace(tzinfo=UTC if {use_tz} else None)
+            try:
+                result = note.using(run_after=time).enqueue("extreme")
+                show(framework.default_task_backend.get_result(result.id).task.run_after == time)
+            except InvalidEvent as error:
+                show(error.rule)
+        note.enqueue("ordinary")
+    """)
+    expected = [[True], [True]]
+    if not use_tz:  # one of the local times has no UTC time
+        expected[zone == "America/New_York"] = ["must be between the years 1 and 9999, in UTC"]
+    assert calls == expected
+    site.start("outbox_worker")
+    due = ["extreme", "ordinary"] if calls[0] == [True] else ["ordinary"]
+    eventually(lambda: sorted(key for (key,) in site.sql("SELECT key FROM effects")) == due)
+
+
 def test_only_declared_tasks_run(site):
     site.configure("OUTBOX['CONSUMER_NO_HANDLER_SECONDS'] = 0")
     site.module("trap", "open('imported', 'w').close()")

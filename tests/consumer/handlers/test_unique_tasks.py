@@ -256,10 +256,10 @@ def test_call_that_commits_late_replaces_the_retry_of_one_that_started_before(pl
     assert [plain.admit(late, run_at=PAST), plain.admit(early, run_at=PAST)] == [True, False]
 
 
-def test_expired_call_does_not_replace_a_retry(plain):
+def test_expired_call_replaces_a_retry(plain):
     assert plain.admit(first := plain.call(1))
     plain.call(2, expires=PAST)
-    assert plain.admit(first)
+    assert not plain.admit(first)
 
 
 @pytest.mark.long
@@ -373,9 +373,10 @@ def test_of_calls_that_start_at_once_one_runs(plain, run_at):
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("run_at", [None, PAST - timedelta(1)])
-@pytest.mark.parametrize("kind", ["cancelled", "expired", "duplicate"])
-def test_call_that_will_not_run_replaces_nothing(plain, kind, run_at):
+@pytest.mark.parametrize(
+    ("kind", "run_at"), [("cancelled", None), ("expired", None), ("duplicate", None), ("duplicate", PAST)]
+)
+def test_call_that_is_skipped_drops_no_other(plain, kind, run_at):
     """It is the first that a worker sees or, with `run_at`, the last that was made."""
     options = {"run_at": run_at, "priority": "low" if run_at else "high"}
     if kind == "duplicate":

@@ -9,6 +9,7 @@ import hashlib
 import uuid
 from collections.abc import Callable
 from contextlib import closing
+from datetime import UTC, datetime, timedelta
 
 import psycopg
 import pytest
@@ -19,9 +20,11 @@ from consumer.ledger import Connection, DeadLetter, Entity, LeasedRetry, Ledger,
 from consumer.ledger.admission import UNIQUE
 from consumer.ledger.origins import Origin
 from consumer.ledger.polls import Polls
+from consumer.ledger.schedules import Schedules
 from consumer.ledger.statements import TABLES
 from consumer.ledger.versions import SEQUENCE, SHARED, StoredVersion
 from consumer.processing.gateway import Gateway
+from consumer.schedules import Interval, Schedule
 from tests.support.reads import count_reads, disable_autovacuum
 from tests.support.wallet import deliveries, entry
 
@@ -192,6 +195,31 @@ def test_no_statement_scans_the_consumers_rows(connect: Callable[[], Connection]
     assert not scans, "\n".join(f"{each}: {reads}" for each, reads in sorted(scans.items()))
 
 
+@pytest.mark.parametrize("has_statistics", [False, True])
+@pytest.mark.parametrize("plans", ["force_custom_plan", "force_generic_plan"])
+def test_schedules_run_is_leased_without_a_scan(
+    connect: Callable[[], Connection], has_statistics: bool, plans: str
+) -> None:
+    connection = connect()
+    disable_autovacuum(connection)
+    fill(connection, CONSUMER, ROWS, ["saved"])
+    retries = Ledger(CONSUMER).retries
+    retries.lease(connection, 600, ROWS)  # so that nothing else is due
+    connection.execute(f"VACUUM (ANALYZE {has_statistics}) message_failures")
+    now = datetime.now(UTC)
+    schedule = Schedule("report", TOPIC, Interval(timedelta(days=1)), catch_up=False)
+    progress = schedule.start(now)
+    Schedules(CONSUMER).advance(connection, schedule, progress, progress, now)
+    connection.prepare_threshold = 0
+    connection.execute(f"SET plan_cache_mode = {plans}")
+    leased: list[LeasedRetry] = []
+    assert count_reads(connection, lambda: leased.extend(retries.lease(connection, 60, 2)[0])) <= MAX_READS
+    assert [each.reason for each in leased] == ["scheduled"]
+    connection.execute("UPDATE message_failures SET next_attempt_at = 'infinity' WHERE reason = 'scheduled'")
+    assert count_reads(connection, lambda: leased.extend(retries.lease(connection, 60, 2)[0])) <= MAX_READS
+    assert len(leased) == 1
+
+
 def test_batch_does_not_keep_a_plan_from_when_the_tables_were_small(connect: Callable[[], Connection]) -> None:
     connection = connect()
     disable_autovacuum(connection)
@@ -234,3 +262,19 @@ def test_barrier_does_not_prepare_a_scan_of_a_small_ledger(database_url: str) ->
         plan = str(connection.execute(f"EXPLAIN EXECUTE {name} ('', '{{}}', '1')").fetchall())
     assert "Index Scan" in plan
     assert "Seq Scan" not in plan
+
+
+def test_update_of_a_waiting_event_does_not_read_its_payload(connect: Callable[[], Connection]) -> None:
+    connection = connect()
+    fill(connection, CONSUMER, 1, ["saved"])
+    connection.execute(
+        "UPDATE message_failures SET fields = fields || %s::bytea", (hashlib.shake_128().digest(20_000),)
+    )
+    scans = """
+        SELECT pg_stat_get_xact_numscans(indexrelid) FROM pg_class JOIN pg_index ON indrelid = reltoastrelid
+        WHERE oid = 'message_failures'::regclass
+    """
+    with connection.transaction():
+        before = connection.execute(scans).fetchall()
+        assert connection.execute("UPDATE message_failures SET next_attempt_at = now()").rowcount
+        assert connection.execute(scans).fetchall() == before

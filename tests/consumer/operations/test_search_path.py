@@ -219,6 +219,7 @@ def test_the_documented_remedy_separates_environments(
 
 
 @pytest.mark.usefixtures("site")
+@pytest.mark.long
 def test_doctor_reports_keys_that_first_time_no_longer_reads(database_url: str, monkeypatch: pytest.MonkeyPatch):
     def is_reported() -> bool:
         return "first-time-keys" in [finding.code for finding in examine(billing(None), ConsumerSettings())]

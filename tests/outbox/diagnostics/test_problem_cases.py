@@ -16,7 +16,7 @@ from outbox.store.recorded_tables import RecordedTable
 from outbox.transport.copies import Comparison, Differences, Progress
 from outbox.transport.losses import LossRecord
 from outbox.transport.readers import readers_by_topic
-from outbox.transport.reports import LOST, LOST_APPLIED, AbsentOutbox, ReuseSummary, ScheduleSummary
+from outbox.transport.reports import LOST, LOST_APPLIED, AbsentOutbox, BlockingRun, ReuseSummary, ScheduleSummary
 from outbox.transport.workers import WorkerReport
 from tests.outbox.diagnostics.sites import (
     NAME,
@@ -122,8 +122,11 @@ def copying_elsewhere(**redis):
     return producer(consumer=consumer, **redis)
 
 
-def scheduled(state, seconds=0.0, workers=1, **fields):
-    schedule = ScheduleSummary("report", "hourly", None, PAUSED_AT, state, overdue_seconds=seconds)
+def scheduled(state, seconds=0.0, workers=1, run=None, is_ahead=False, **fields):
+    blocked_by = run and BlockingRun("1", *run)
+    schedule = ScheduleSummary(
+        "report", "hourly", None, PAUSED_AT, state, overdue_seconds=seconds, blocked_by=blocked_by, is_ahead=is_ahead
+    )
     return queue(ledger=tables(QUEUE, schedules=[schedule], **fields), workers=workers)
 
 
@@ -445,10 +448,26 @@ CASES = {
             None,
         ),
     },
+    "schedule-ahead": {
+        "ahead": (scheduled("scheduled", is_ahead=True), "error"),
+        "paused": (scheduled("scheduled", is_ahead=True, paused_at=PAUSED_AT), None, {"operator-pause": "warning"}),
+    },
     "schedule-blocked": {
         "scheduled": (scheduled("scheduled"), None),
-        "blocked": (scheduled("blocked"), "warning"),
-        "also overdue": (scheduled("blocked", 61), None, {"schedule-overdue": "warning"}),
+        "an hour": (scheduled("blocked", run=("running", 3600)), "warning"),
+        "over an hour": (scheduled("blocked", run=("running", 3601)), "error"),
+        "retrying": (scheduled("blocked", run=("retrying", 3601)), "error"),
+        "postponed": (scheduled("blocked", run=("postponed", 3601)), "error"),
+        "parked": (scheduled("blocked", run=("parked", 3601)), "error"),
+        "about to start": (scheduled("blocked", run=("waiting", 3601)), "warning"),
+        "a requeued run waits briefly": (scheduled("scheduled", run=("running", 60)), None),
+        "a requeued run waits": (scheduled("scheduled", run=("running", 3601)), "error"),
+        "also overdue": (scheduled("blocked", 61, run=("waiting", 61)), None, {"schedule-overdue": "warning"}),
+        "stuck and overdue": (
+            scheduled("blocked", 61, run=("retrying", 3601)),
+            "error",
+            {"schedule-overdue": "warning"},
+        ),
     },
     "consumer-retrying": {
         "one event": (reporting(failures=failures("retrying")), "warning"),

@@ -1,1 +1,1 @@
-"""Random operations on real servers, compared with the reference model in `promises`."""
+"""Random operations on real servers, compared with reference models such as `promises`."""

@@ -1,7 +1,7 @@
 """Run random operations on real servers and check the guarantees after each.
 
-The guarantees are in tests/proof/models/promises.py. A violation is reduced to a minimal list of steps, which can be
-pasted into tests/proof/models/test_models.py.
+The guarantees are in tests/proof/models/promises.py, restore_promises.py and job_promises.py. A violation is reduced to
+a minimal list of steps, which can be pasted into tests/proof/models/test_models.py.
 """
 
 from __future__ import annotations
@@ -11,6 +11,7 @@ import logging
 import sys
 import time
 from collections import Counter
+from contextlib import ExitStack
 from typing import Any
 
 from hypothesis import Phase, seed, settings
@@ -18,12 +19,14 @@ from hypothesis.stateful import RuleBasedStateMachine, run_state_machine_as_test
 
 from tests.proof.evidence import record
 from tests.proof.models.consumer_machine import WORKERS, ConsumerMachine
+from tests.proof.models.job_machine import JobMachine
 from tests.proof.models.joined_machines import JoinedConsumerMachine, JoinedKeyOrderMachine
 from tests.proof.models.key_order_machine import KeyOrderMachine
 from tests.proof.models.relay_machine import RelayMachine
 from tests.proof.models.restore_machine import RestoreMachine
 from tests.proof.models.running import STEPS, seeded_settings
 from tests.proof.models.sandbox import Sandbox, own_servers
+from tests.proof.models.server_clocks import clocked_sandbox
 
 MACHINES = {
     "relay": RelayMachine,
@@ -32,6 +35,7 @@ MACHINES = {
     "key-order": KeyOrderMachine,
     "joined-key-order": JoinedKeyOrderMachine,
     "restore": RestoreMachine,
+    "jobs": JobMachine,
 }
 #: Examples per machine and seed.
 _EXAMPLES = 10
@@ -58,9 +62,12 @@ def main() -> int:
     names = [options.only] if options.only else list(MACHINES)
     steps: Counter[str] = Counter()
     started_at, number = time.monotonic(), options.seed
-    with own_servers() as servers:
+    with own_servers() as servers, ExitStack() as stack:
         for name in names:
-            MACHINES[name].sandbox = Sandbox(*servers, MACHINES[name].prepare)
+            if MACHINES[name] is JobMachine:
+                JobMachine.sandbox = stack.enter_context(clocked_sandbox(*servers[:2], JobMachine.prepare))
+            else:
+                MACHINES[name].sandbox = Sandbox(*servers, MACHINES[name].prepare)
         while any(steps[name] < options.steps for name in names):
             for name in names:
                 done, failure = run(MACHINES[name], number, as_found=True)

@@ -2,7 +2,7 @@
 
 `make models` applies the same random operations to this model and to real servers under faults, and compares them.
 `Outbox` specifies stream contents and `Effects` handler effects. `restore_promises` covers databases that are restored,
-copied or moved. Each `check_*` method states guarantees.
+copied or moved, and `job_promises` covers tasks and schedules. Each `check_*` method states guarantees.
 """
 
 from __future__ import annotations

@@ -12,12 +12,14 @@ from hypothesis.stateful import run_state_machine_as_test
 from outbox.errors import StaleConsumer
 from tests.faults import sabotage
 from tests.proof.models.consumer_machine import WORKERS, ConsumerMachine
+from tests.proof.models.job_machine import JobMachine
 from tests.proof.models.joined_machines import JoinedConsumerMachine, JoinedKeyOrderMachine
 from tests.proof.models.key_order_machine import KeyOrderMachine
 from tests.proof.models.relay_machine import RelayMachine
 from tests.proof.models.restore_machine import RedisLoss, RestoreMachine
 from tests.proof.models.running import seeded_settings
 from tests.proof.models.sandbox import Sandbox, own_servers
+from tests.proof.models.server_clocks import clocked_sandbox
 
 Machine = type[RelayMachine | ConsumerMachine | RestoreMachine]
 
@@ -226,3 +228,53 @@ def test_new_stream_is_not_trimmed_before_a_missing_group_reads_it(
     state.read(group="wallet", stream="orders:1", number=1, acknowledged=True)
     state.iterate(name="first")
     state.teardown()
+
+
+@pytest.fixture(scope="module")
+def job_machine(servers: Any) -> Iterator[type[JobMachine]]:
+    with clocked_sandbox(*servers[:2], JobMachine.prepare) as sandbox, pytest.MonkeyPatch.context() as patch:
+        patch.setattr(JobMachine, "sandbox", sandbox, raising=False)
+        yield JobMachine
+
+
+@pytest.mark.long
+def test_jobs_and_schedules_match_the_model(job_machine: type[JobMachine]) -> None:
+    run_state_machine_as_test(seed(1)(job_machine), settings=seeded_settings(3, 30))
+
+
+HOUR = 3600
+#: Minimized sequences that once violated a guarantee. Each is followed by `drain_and_check`.
+JOB_SEQUENCES: dict[str, list[tuple[Any, ...]]] = {
+    "successor is cancelled": [
+        ("enqueue", "a", 300, "returns", False),
+        ("replace", 300, "returns", False),
+        ("cancel", 0),
+    ],
+    "dead ticks are requeued together": [("ticks_fail", "bill", ["rejects", "rejects"])],
+    "rename is deployed beside the old name": [("function_is_renamed", "bill", None)],
+    "rename follows downtime": [("function_is_renamed", "bill", 3 * HOUR)],
+    "clock was ahead": [("clock_goes_wrong", 5 * HOUR), ("iterate", "pooled")],
+    "tick is requeued while the clock is ahead": [
+        ("ticks_fail", "sweep", ["rejects", "returns"]),
+        ("clock_goes_wrong", 5 * HOUR),
+        ("dead_letters_are_requeued", False),
+    ],
+    "worker dies with a lease from a clock that is ahead": [
+        ("ticks_fail", "sweep", ["fails"]),
+        ("clock_goes_wrong", 5 * HOUR),
+        ("worker_is_frozen", "direct"),
+        ("worker_stops", "direct", "killed"),
+    ],
+}
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("situation", JOB_SEQUENCES)
+def test_jobs_and_schedules_keep_their_promises(situation: str, job_machine: type[JobMachine]) -> None:
+    state = job_machine()
+    try:
+        for name, *arguments in JOB_SEQUENCES[situation]:
+            getattr(state, name)(*arguments)
+            state.system_matches_model()
+    finally:
+        state.teardown()

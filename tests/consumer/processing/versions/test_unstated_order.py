@@ -1,5 +1,8 @@
 """An event with a version waits until its handler states an order."""
 
+from concurrent.futures import ThreadPoolExecutor
+
+import psycopg
 import pytest
 
 from consumer import Consumer, Order
@@ -11,6 +14,7 @@ from outbox.diagnostics.read.ledger import stored_consumers
 from tests.consumer.processing.versions.catalog import NEXT, SHARED, change
 from tests.consumer.processing.versions.test_missing_versions import run_until
 from tests.support.memory_transport import MemoryTransport
+from tests.support.waiting import eventually
 from tests.support.wallet import TOPIC
 
 
@@ -59,6 +63,27 @@ def test_key_order_runs_them_in_the_order_of_the_stream_and_before_new_events(ca
     transport.add(TOPIC, change(2).fields)
     run_until(start(catalog.consumer, transport), lambda: len(catalog.applied) == 4)
     assert catalog.applied == [8, 9, 1, 2]
+
+
+def test_release_waits_for_that_of_another_worker_which_may_still_roll_back(catalog):
+    """Otherwise the worker would read new events before the parked ones are in their key's backlog."""
+    catalog.deploy({})
+    catalog.deliver(change(1))
+    database = catalog.database
+    release = Ledger("ledger").unstated_order.release
+    types = [(TOPIC, "updated")]
+    is_waiting = "SELECT EXISTS (SELECT FROM pg_locks WHERE NOT granted AND %s = ANY (pg_blocking_pids(pid)))"
+    with (
+        psycopg.connect(database.url) as first,
+        psycopg.connect(database.url, autocommit=True) as second,
+        ThreadPoolExecutor() as pool,
+    ):
+        release(first, types, types)
+        released = pool.submit(release, second, types, types)
+        eventually(lambda: released.done() or database.one(is_waiting, first.info.backend_pid))
+        first.rollback()
+        released.result()
+    assert database.one("SELECT count(*) FROM consumer_key_backlog") == 1
 
 
 def test_worker_releases_only_the_types_that_no_longer_need_an_order(catalog, start):

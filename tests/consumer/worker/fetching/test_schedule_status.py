@@ -12,8 +12,9 @@ import pytest
 
 from consumer import Consumer, Reject, Retry
 from consumer.cli import app
+from consumer.ledger.operator.schedule_reports import list_schedules
 from consumer.ledger.pauses import Pauses
-from consumer.ledger.schedules import Schedules, list_schedules
+from consumer.ledger.schedules import Schedules
 from outbox.cli import app as outbox_app
 from outbox.metrics.gauges import Gauges
 from outbox.settings import RelaySettings
@@ -159,8 +160,10 @@ def test_runs_do_not_overlap(started):
 
     with ThreadPoolExecutor(3) as pool:
         assert sorted(pool.map(request, range(3))) == [False, False, True]
-    since = stored["interest"].checked_until
-    assert not QUERIES.advance(scene.production.db, periodic().schedules[0], since, now, ticks(1)[0])
+    schedule, old = periodic().schedules[0], stored["interest"].progress
+    tick, new = schedule.advance(old, now)
+    assert tick
+    assert not QUERIES.advance(scene.production.db, schedule, old, new, tick)
     (job_id,) = column(scene.production, "SELECT event_id FROM message_failures")
     assert not run_now(scene, job_id)
 
@@ -291,7 +294,7 @@ def test_operator_finds_a_blocked_schedule_and_runs_it_again(browser, started):
         serve(scene.production.url, scene.outbox.redis_url, scene.outbox.prefix) as url,
         open_page(browser, url, viewport=PHONE) as page,
     ):
-        page.get_by_text("1 blocked schedule: interest").wait_for()
+        page.get_by_text("schedule interest of consumer ledger has been blocked").wait_for()
         page.goto(f"{url}/consumers/ledger/")
         table = page.get_by_role("table", name="Schedules")
         table.get_by_text("blocked", exact=True).wait_for()

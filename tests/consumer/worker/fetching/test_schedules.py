@@ -293,7 +293,7 @@ def test_status_and_dashboard_show_the_last_and_next_run(scenes):
     last, following = (f"{tick:%Y-%m-%dT%H:%M:%SZ}" for tick in (ticks(1)[0], ticks(1)[0] + PERIOD))
     expected = [{"type": "interest", "definition": "every 100 days", "last_run": last, "next_run": following}]
     expected[0] |= {"state": "scheduled", "last_outcome": "completed", "last_job_id": ids(1)[0], "queue": TOPIC}
-    expected[0]["overdue_seconds"] = 0
+    expected[0] |= {"overdue_seconds": 0, "blocked_by": None, "is_ahead": False}
     assert f"last run {last} (completed), next run {following}" in output(scene, app, "status", "ledger")
     assert f"last run {last} (completed), next run {following}" in output(scene, outbox_app, "status")
     assert json.loads(output(scene, app, "status", "ledger", "--json"))["schedules"] == expected

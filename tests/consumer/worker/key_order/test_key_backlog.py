@@ -59,7 +59,7 @@ def test_event_parked_in_bulk_is_stored_like_one_parked_alone(keys):
     keys.add(key, 2, 3, 4, 5)
     parked(keys, worker, 5)
     rows = keys.column("""
-        SELECT to_jsonb(f) - '{id,event_id,stream_id,first_failed_at,last_failed_at,fields}'::text[]
+        SELECT to_jsonb(f) - '{id,event_id,stream_id,first_failed_at,last_failed_at,due_set_at,fields}'::text[]
                || jsonb_build_object('fields', fields[:11], 'outcome', p.outcome)
         FROM message_failures f JOIN processed_messages p USING (consumer, event_id)
     """)
