@@ -18,10 +18,10 @@ import psycopg
 
 from outbox.envelope import DEFAULT_MAX_PAYLOAD_BYTES, Event
 from outbox.envelope.context import with_context
-from outbox.envelope.events import mark_recorded, payload_size
+from outbox.envelope.events import delayed_until, mark_recorded, payload_size
 from outbox.envelope.lower_bound import add_writer_limit
 from outbox.errors import InvalidEvent
-from outbox.inserts import DRIVERS, InsertRow, insert, insert_expression, insert_parameters
+from outbox.inserts import DRIVERS, InsertRow, insert, insert_expression
 from outbox.postgres import drivers
 from outbox.postgres.binding import async_binding_cursor, binding_cursor, next_cursor_binding
 from outbox.postgres.discarded import guard_close
@@ -150,7 +150,7 @@ class Writer:
                 connection.execute(self._expression(schema, rows))
 
     def _insert(self, schema: str | None, rows: list[InsertRow], driver: str) -> tuple[str, tuple[Any, ...]]:
-        return insert(schema, len(rows), driver), tuple(insert_parameters(rows, driver))
+        return insert(schema, rows, driver)
 
     def _expression(self, schema: str | None, rows: list[InsertRow]) -> Insert:
         return insert_expression(schema, rows)
@@ -228,7 +228,7 @@ def _require_distinct_ids(events: tuple[Event, ...]) -> None:
 
 
 def _row(event: Event, trace_headers: Mapping[str, str]) -> InsertRow:
-    return (
+    row = (
         event.id,
         event.topic,
         event.type,
@@ -240,6 +240,9 @@ def _row(event: Event, trace_headers: Mapping[str, str]) -> InsertRow:
         event.source,
         dict(otel.merge_headers(event.all_headers, trace_headers)) or None,
     )
+    if due_at := delayed_until(event):
+        return (*row, due_at)
+    return row
 
 
 def _default_time(event_id: uuid.UUID) -> datetime | None:

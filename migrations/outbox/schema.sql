@@ -115,8 +115,11 @@ $$;
 
 CREATE TRIGGER outbox_wake AFTER INSERT ON outbox FOR EACH STATEMENT EXECUTE FUNCTION outbox_wake();
 
--- Copies of long-delayed jobs, which let retention pass their outbox rows. The relay moves each back to outbox shortly
--- before it is due. Invariant: a queue's progress passes an outstanding job only after its copy is committed.
+-- Delayed events, and copies of long-delayed jobs, whose topics start with `queue/`. A producer inserts a delayed event
+-- here, and the relay moves it to outbox when it is due. A job's copy lets retention pass its outbox row, and the relay
+-- moves it back shortly before it is due.
+--
+-- Invariant: a queue's progress passes an outstanding job only after its copy is committed.
 CREATE TABLE outbox_delayed (
     event_id     uuid        NOT NULL,
     topic        text        NOT NULL,
@@ -128,12 +131,15 @@ CREATE TABLE outbox_delayed (
     "time"       timestamptz,
     source       text,
     headers      jsonb,
-    created_at   timestamptz NOT NULL,  -- insertion time of the outbox row
-    due_at       timestamptz NOT NULL,  -- the job's scheduled time
+    created_at   timestamptz NOT NULL DEFAULT clock_timestamp(),  -- when the event or job was recorded
+    due_at       timestamptz NOT NULL,  -- its `run_at`
     CONSTRAINT outbox_delayed_pkey PRIMARY KEY (topic, event_id)
 );
 
 CREATE INDEX outbox_delayed_due ON outbox_delayed (topic, due_at);
+
+-- A row that the outbox would refuse must not wait here, because it would hold up its topic's other delayed events.
+CREATE TRIGGER outbox_rules BEFORE INSERT ON outbox_delayed FOR EACH ROW EXECUTE FUNCTION outbox_rules();
 
 
 -- Publishing ----------------------------------------------------------------------------------------------------------
@@ -308,4 +314,4 @@ CREATE TABLE outbox_schema_version (
     CONSTRAINT outbox_schema_version_pkc PRIMARY KEY (version_num)
 );
 
-INSERT INTO outbox_schema_version VALUES ('outbox_0027');
+INSERT INTO outbox_schema_version VALUES ('outbox_0028');

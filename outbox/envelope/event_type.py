@@ -7,7 +7,7 @@ import inspect
 import sys
 import uuid
 from collections.abc import Mapping
-from datetime import datetime
+from datetime import datetime, timedelta
 from typing import Any, Generic, Protocol, TypedDict, Unpack, overload
 
 from outbox.envelope.comparison import check_equal
@@ -42,6 +42,7 @@ class _Fields(TypedDict, total=False):
     source: str | None
     headers: Mapping[str, str] | None
     content_type: str | None
+    run_at: datetime | timedelta | None
 
 
 class EventType(Generic[T]):
@@ -98,6 +99,7 @@ class EventType(Generic[T]):
         source: str | None = None,
         headers: Mapping[str, str] | None = None,
         content_type: str | None = None,
+        run_at: datetime | timedelta | None = None,
     ) -> Event:
         """Return an `Event`, after decoding its payload as a consumer will. The arguments are those of `Event`.
 
@@ -121,6 +123,7 @@ class EventType(Generic[T]):
             source=source,
             headers={} if headers is None else headers,
             content_type=content_type,
+            run_at=run_at,
         )
         if is_typed:
             with_payload(event, payload, encode_payload(payload, is_typed=True))

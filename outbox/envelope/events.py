@@ -58,6 +58,12 @@ if TYPE_CHECKING:
         def __set__(self, instance: object, value: str | int | uuid.UUID | None) -> None: ...
 
 
+_VERSION_RULE = (
+    "cannot be combined with version, because later events of the key overtake a delayed one; "
+    "omit the version, and let the handler read the current state"
+)
+
+
 class _Recordable:
     """Gives an event a slot that is not a field, so that comparisons, copies and pickles ignore it."""
 
@@ -85,6 +91,9 @@ class Event(_Recordable):
         headers: At most 32 values of up to 1,024 bytes. Names are lower-case letters and digits (CloudEvents extension
             attributes), e.g. ``traceparent``. On queues, the headers used by `Job` are rejected.
         content_type: Media type of a bytes payload.
+        run_at: Delays the event until an aware datetime, or by a timedelta added to the local clock. It waits in
+            PostgreSQL, whose clock decides when it is due, and later events of its key overtake it. It therefore cannot
+            have a `version`.
 
     Raises:
         InvalidEvent: A field is invalid. The error names the field and the rule.
@@ -103,6 +112,7 @@ class Event(_Recordable):
     source: str | None = None
     headers: Mapping[str, str] = field(default_factory=dict)
     content_type: str | None = None
+    run_at: datetime | timedelta | None = None
 
     #: The payload as stored and published, encoded on construction.
     data: bytes = field(init=False, repr=False, compare=False, default=b"")
@@ -127,6 +137,10 @@ class Event(_Recordable):
             if not isinstance(self.time, datetime):
                 raise InvalidEvent("time", f"must be a datetime, got {type(self.time).__name__}")
             to_utc("time", self.time)
+        if self.run_at is not None:
+            object.__setattr__(self, "run_at", check_run_at(self.run_at))
+            if self.version is not None and not is_queue(self.topic):
+                raise InvalidEvent("run_at", _VERSION_RULE)
         headers = check_headers(self.headers, for_queue=is_queue(self.topic))
         object.__setattr__(self, "headers", headers)
         if self.content_type is not None:
@@ -143,7 +157,16 @@ class Event(_Recordable):
     @property
     def all_headers(self) -> Mapping[str, str]:
         """The headers as they are recorded."""
+        if isinstance(self.run_at, datetime) and is_queue(self.topic):
+            return {**self.headers, RUN_AT: rfc3339(self.run_at)}
         return self.headers
+
+
+def delayed_until(event: Event) -> datetime | None:
+    """Return when a delayed event is due. A job has no such time, because it waits in its queue."""
+    if isinstance(event.run_at, datetime) and not is_queue(event.topic):
+        return event.run_at
+    return None
 
 
 _F = TypeVar("_F", bound=Callable[..., Any])
@@ -157,9 +180,9 @@ def explaining_job_fields(function: _F) -> _F:
         try:
             return function(*args, **fields)
         except TypeError as error:
-            if fields.keys().isdisjoint(("queue", "run_at", "priority", "lifo")):
+            if fields.keys().isdisjoint(("queue", "priority", "lifo")):
                 raise
-            remedy = "only a job has a queue, a delay or a priority; record an outbox.Job, or use a task's using(…)"
+            remedy = "only a job has a queue or a priority; record an outbox.Job, or use a task's using(…)"
             raise TypeError(f"{error}: {remedy}") from None
 
     return cast(_F, explaining)
@@ -213,14 +236,12 @@ class Job(Event):
 
     topic: str = field(init=False, repr=False, default="")
     queue: str
-    run_at: datetime | timedelta | None = None
     priority: Priority = "normal"
     lifo: bool = False
 
     def __post_init__(self) -> None:
         object.__setattr__(self, "topic", QUEUE_PREFIX + check_queue(self.queue))
         Event.__post_init__(self)
-        object.__setattr__(self, "run_at", check_run_at(self.run_at))
         if self.priority not in get_args(Priority):
             raise InvalidEvent("priority", f"must be high, normal or low, got {short_repr(self.priority)}")
         if not isinstance(self.lifo, bool):
@@ -228,14 +249,12 @@ class Job(Event):
 
     @property
     def all_headers(self) -> Mapping[str, str]:
-        own = {}
-        if isinstance(self.run_at, datetime):
-            own[RUN_AT] = rfc3339(self.run_at)
+        headers = dict(super(Job, self).all_headers)  # a dataclass with slots needs the arguments
         if self.priority != "normal":
-            own[PRIORITY] = self.priority
+            headers[PRIORITY] = self.priority
         if self.lifo:
-            own[LIFO] = "1"
-        return {**self.headers, **own}
+            headers[LIFO] = "1"
+        return headers
 
 
 _E = TypeVar("_E", bound=Event)

@@ -83,8 +83,8 @@ def _unfinished(store: Store, connection: Connection, transport: Router) -> Iter
     """Describe the events that consumers may still need, according to the progress that the relay has recorded."""
     for topic, (count, _) in store.status.unsealed(connection, STATUS_COUNT_LIMIT).items():
         yield f"{topic} has {format_count(count, 'unpublished event')}"
-    for topic in sorted(store.delayed.topics(connection)):
-        yield f"{topic} has delayed jobs"
+    for topic in sorted(store.delayed.due_times(connection).first):
+        yield f"{topic} has delayed {'jobs' if is_queue(topic) else 'events'}"
     groups = groups_by_stream(store.groups.all(connection))
     for head in store.batches.heads(connection):
         if head.stream not in groups:

@@ -35,7 +35,7 @@ PUBLISHING: Final[Privileges] = {
 }
 #: Additional privileges for refusing relays on copies of the database.
 LEASING: Final[Privileges] = {"outbox_lease": "SELECT, INSERT, UPDATE"}
-#: Additional privileges for keeping long-delayed jobs outside the outbox.
+#: Additional privileges for publishing delayed events, and for keeping long-delayed jobs outside the outbox.
 DELAYING: Final[Privileges] = {"outbox": "INSERT", "outbox_delayed": "SELECT, INSERT, UPDATE, DELETE"}
 #: Additional privileges for retention, dropping a group, and a restore into another cluster.
 MAINTENANCE: Final[Privileges] = {
@@ -85,7 +85,10 @@ _RECORDING: Final = f"INSERT ({', '.join(COLUMNS)}), SELECT (event_id)"
 
 #: Producer-side roles, by name without the prefix.
 ROLES: Final[Mapping[str, Role]] = {
-    "writer": Role("records events", {"outbox": _RECORDING, "outbox_recordings": "SELECT, INSERT, UPDATE, DELETE"}),
+    "writer": Role(
+        "records events",
+        {"outbox": _RECORDING, "outbox_delayed": "INSERT", "outbox_recordings": "SELECT, INSERT, UPDATE, DELETE"},
+    ),
     "relay": Role(
         "runs `outbox relay`",
         merge_privileges({**PUBLISHING, **LEASING, **SNAPSHOTS}, merge_privileges(MAINTENANCE, DELAYING)),

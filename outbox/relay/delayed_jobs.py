@@ -23,14 +23,12 @@ import psycopg
 
 from outbox import clock
 from outbox.loggers import Logger
-from outbox.postgres.roles import DELAYING, missing_privileges
 from outbox.relay.context import RelayContext
+from outbox.relay.delay_access import DelayAccess
 from outbox.relay.epochs import EpochTracker
 from outbox.relay.sealer import Sealer
 from outbox.relay.streams import Streams
-from outbox.scheduler import Timer
 from outbox.store import Connection
-from outbox.text.formatting import one_line
 from outbox.transport import is_queue
 from outbox.transport.queue.delays import DelayScan
 
@@ -41,7 +39,6 @@ _COPY_SECONDS = 3600.0
 _RELEASE_SECONDS = 600.0
 #: Jobs per statement and per script call.
 _PAGE = 500
-_PRIVILEGE_CHECK_SECONDS = 60.0
 #: Prefix of the queue's ``stored`` field while its jobs are being compared with the copies.
 _COMPARING = "comparing-"
 _FIRST_ID = uuid.UUID(int=0)
@@ -54,8 +51,11 @@ class DelayedJobs:
         has_backlog: Work was left for the next pass.
     """
 
-    def __init__(self, context: RelayContext, streams: Streams, epochs: EpochTracker, sealer: Sealer) -> None:
+    def __init__(
+        self, context: RelayContext, streams: Streams, epochs: EpochTracker, sealer: Sealer, access: DelayAccess
+    ) -> None:
         self._context = context
+        self._access = access
         self._streams = streams
         self._epochs = epochs
         self._sealer = sealer
@@ -64,20 +64,16 @@ class DelayedJobs:
         self._topics: set[str] = set()  # queues that have copies
         self._cursors: dict[str, tuple[str, uuid.UUID]] = {}  # unfinished comparisons: `stored` field and next ID
         self._denied: list[str] = []  # missing privileges
-        self._privilege_check = Timer()
-        self._warned: set[str] = set()
         self.has_backlog = False
 
     def start_pass(self, connection: Connection) -> set[str]:
         """Return the queues that have copies. These may have neither batches nor a consumer."""
         self.has_backlog = False
-        if self._privilege_check.is_due():
-            self._denied = missing_privileges(connection, self._context.store.schema, DELAYING)
-            self._privilege_check.reset(_PRIVILEGE_CHECK_SECONDS)
+        self._denied = self._access.missing(connection)
         self._topics = set()
         with suppress(psycopg.errors.InsufficientPrivilege):  # reported when a job needs a copy
             if not self._denied:
-                self._topics = self._table.topics(connection)
+                self._topics = set(filter(is_queue, self._table.due_times(connection).first))
         return self._topics
 
     def run(self, connection: Connection, name: str) -> int | None:
@@ -105,10 +101,8 @@ class DelayedJobs:
                 self._delete_cancelled(connection, name, scan.cancelled)
                 self._release_due(connection, name, scan.now_ms / 1000 + _RELEASE_SECONDS, until)
                 self._restore_lost(connection, name, scan, acked, through, until)
-        # IntegrityError: the outbox has no partition for a released job, or a constraint rejects it.
         except (psycopg.errors.InsufficientPrivilege, psycopg.IntegrityError) as error:
-            self._privilege_check.trigger()
-            self._warn(name, one_line(error))
+            self._access.record_failure(name, error)
         return through
 
     def pending(self, connection: Connection, name: str, ids: Collection[str]) -> set[str]:
@@ -127,7 +121,7 @@ class DelayedJobs:
         if not scan.batches:
             return scan.through
         if self._denied:
-            self._warn(name, f"the database role lacks {', '.join(self._denied)}")
+            self._access.warn(name, f"the database role lacks {', '.join(self._denied)}")
         elif self._streams.declared.get(name):  # without a group, progress cannot be stored
             self._table.copy(connection, name, scan.batches, scan.due_ms)
             self._topics.add(name)
@@ -208,14 +202,3 @@ class DelayedJobs:
         expired = clock.monotonic() >= until or self._context.stopping.is_set()
         self.has_backlog |= expired
         return expired
-
-    def _warn(self, name: str, reason: str) -> None:
-        if reason not in self._warned:
-            self._warned.add(reason)
-            _log.warning(
-                "cannot move long-delayed jobs of %s to or from outbox_delayed, so they can block outbox cleanup: %s. "
-                "If you use the generated roles, reapply the output of: outbox roles",
-                name,
-                reason,
-                extra={"action": "delayed_jobs_denied", "stream": name},
-            )

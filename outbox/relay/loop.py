@@ -19,6 +19,8 @@ from outbox.errors import (
 from outbox.loggers import Logger
 from outbox.relay.backpressure import Backpressure
 from outbox.relay.context import Counts, RelayContext
+from outbox.relay.delay_access import DelayAccess
+from outbox.relay.delayed_events import DelayedEvents
 from outbox.relay.delayed_jobs import DelayedJobs
 from outbox.relay.epochs import EpochTracker
 from outbox.relay.failures import StreamFailures
@@ -78,7 +80,9 @@ class Relay:
         self._sleeper = Sleeper(context)
         self._sealer = Sealer(context, epochs, self._sleeper)
         self._publisher = Publisher(context, streams, epochs, backpressure, failures)
-        delayed = DelayedJobs(context, streams, epochs, self._sealer)
+        delay_access = DelayAccess(context.store.schema)
+        delayed = DelayedJobs(context, streams, epochs, self._sealer, delay_access)
+        self._delayed_events = DelayedEvents(context, delay_access)
         self._snapshots = SnapshotServer(context, epochs, TopicClaims(context, streams, epochs, failures))
         self._describer = Describer(context, streams, epochs, self._snapshots)
         self._backfills = BackfillServer(context, streams, epochs, delayed, self._snapshots)
@@ -94,11 +98,11 @@ class Relay:
         self._lease = PublisherLease(context, on_lost=self._describer.repeat)
         self._partitions = PartitionCreator(context)
         self._maintenance = OutboxMaintenance(context, streams, self._sealer)
-        # The lease precedes every other write. The inspection precedes sealing, because the jobs that this session
-        # releases send no notification.
+        # The lease precedes every other write. Jobs and events are released before sealing, because this session's
+        # own inserts send it no notification.
         self._before_publishing = Scheduler()
         self._before_publishing.add(self._snapshots.scanner)  # also on a standby, which may have begun a scan
-        self._before_publishing.add(self._lease, self._partitions, self._inspector)
+        self._before_publishing.add(self._lease, self._partitions, self._inspector, self._delayed_events)
         self._after_publishing = Scheduler()
         self._after_publishing.add(self._describer, self._registrar, self._backfills, self._maintenance)
         self._sleep_error: Exception | None = None

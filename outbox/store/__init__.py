@@ -4,7 +4,7 @@
 * `wakeups`: asking producers for a notification.
 * `batches`: sealing and looking up batches.
 * `groups`, `pauses`: consumer group progress and paused streams.
-* `delayed`: copies of long-delayed jobs.
+* `delayed`: delayed events, and copies of long-delayed jobs.
 * `epochs`, `leases`, `moves`: failovers, restores, copies and moves to another cluster.
 * `names`: the outbox's name.
 * `partitions`, `retention`: creating partitions and removing expired rows.

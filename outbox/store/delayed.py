@@ -1,6 +1,7 @@
-"""Copies of long-delayed jobs in ``outbox_delayed``.
+"""Delayed events and copies of long-delayed jobs, in ``outbox_delayed``. The topic tells them apart.
 
-Invariant: the copy of an unfinished job is deleted only by the statement that records the job in the outbox again.
+Invariant: a delayed event, or the copy of an unfinished job, is deleted only by the statement that records it in the
+outbox.
 """
 
 from __future__ import annotations
@@ -39,23 +40,33 @@ class DelayedCopy:
     due_at: datetime
 
 
+@dataclass(frozen=True, slots=True)
+class DueTimes:
+    """The database's current time, and the earliest due time by topic, as Unix times."""
+
+    now: float
+    first: dict[str, float]
+
+
 class DelayedQueries(Queries):
     """Queries on ``outbox_delayed``. Statements that wait for row locks take them in ID order."""
 
-    def topics(self, connection: Connection) -> set[str]:
-        """Return the topics that have copies. Skip-scans outbox_delayed_pkey."""
+    def due_times(self, connection: Connection) -> DueTimes:
+        """Return when the first row of each topic is due. Skip-scans outbox_delayed_due."""
         rows = connection.execute(
             self._sql("""
-            WITH RECURSIVE topics AS (
-                (SELECT topic FROM {outbox_delayed} ORDER BY topic LIMIT 1)
+            WITH RECURSIVE firsts AS (
+                (SELECT topic, due_at FROM {outbox_delayed} ORDER BY topic, due_at LIMIT 1)
                 UNION ALL
-                SELECT (SELECT topic FROM {outbox_delayed} d WHERE d.topic > topics.topic ORDER BY topic LIMIT 1)
-                FROM topics WHERE topic IS NOT NULL
+                SELECT following.* FROM firsts, LATERAL (
+                    SELECT topic, due_at FROM {outbox_delayed} d WHERE d.topic > firsts.topic
+                    ORDER BY topic, due_at LIMIT 1) following
             )
-            SELECT topic FROM topics WHERE topic IS NOT NULL
+            SELECT date_part('epoch', statement_timestamp()), topic, date_part('epoch', due_at)
+            FROM (SELECT) AS always LEFT JOIN firsts ON true
             """)
-        )
-        return {topic for (topic,) in rows}
+        ).fetchall()
+        return DueTimes(now=rows[0][0], first={topic: due for _, topic, due in rows if topic})
 
     def copy(self, connection: Connection, topic: str, batches: Sequence[int], due_ms: Mapping[str, int]) -> None:
         """Copy jobs from sealed batches. Scans the batches' ranges of the outbox's primary key.
@@ -86,7 +97,7 @@ class DelayedQueries(Queries):
         )
 
     def release_due(self, connection: Connection, topic: str, until: float, limit: int) -> int:
-        """Move up to `limit` jobs due by Unix time `until` to the outbox. Uses outbox_delayed_due."""
+        """Move up to `limit` rows due by Unix time `until` to the outbox. Uses outbox_delayed_due."""
         return connection.execute(self._sql(_RELEASE_DUE), {"topic": topic, "until": until, "limit": limit}).rowcount
 
     def release(self, connection: Connection, topic: str, ids: Collection[uuid.UUID]) -> int:
@@ -128,7 +139,7 @@ class DelayedQueries(Queries):
         return {job_id for (job_id,) in rows}
 
     def find(self, connection: Connection, ids: Sequence[uuid.UUID]) -> dict[uuid.UUID, DelayedCopy]:
-        """Return the jobs' copies, or none if the table is unreadable. One primary key probe per job and topic."""
+        """Return the rows with these IDs, or none if the table is unreadable. One index probe per ID and topic."""
         if not is_readable(connection, self._sql.schema, "outbox_delayed"):
             return {}
         # A due time can be in the year 10000, because it was rounded up, or only in the session's time zone.
@@ -136,7 +147,7 @@ class DelayedQueries(Queries):
             SELECT event_id, topic, created_at, least(due_at, %s) AT TIME ZONE 'UTC' FROM {outbox_delayed}
             WHERE topic = ANY (%s) AND event_id = ANY (%s)
         """)
-        rows = connection.execute(query, (LATEST_TIME, list(self.topics(connection)), list(ids)), binary=True)
+        rows = connection.execute(query, (LATEST_TIME, list(self.due_times(connection).first), list(ids)), binary=True)
         return {
             job_id: DelayedCopy(topic, recorded_at, due_at.replace(tzinfo=UTC))
             for job_id, topic, recorded_at, due_at in rows

@@ -1,0 +1,80 @@
+"""Move delayed events from ``outbox_delayed`` to the outbox when they are due by the database's clock.
+
+One statement moves a page, so an event is in exactly one of the tables after any crash, and several relays may do this
+at once. Nothing about a waiting event is kept in the relay or in Redis. Once moved, it is an ordinary event.
+"""
+
+from __future__ import annotations
+
+import math
+
+import psycopg
+
+from outbox import clock
+from outbox.relay.context import RelayContext
+from outbox.relay.delay_access import DelayAccess
+from outbox.scheduler import Timer
+from outbox.store import Connection
+from outbox.transport import is_queue
+
+#: The longest time between two checks. Recording a delayed event sends no notification.
+_CHECK_SECONDS = 1.0
+#: The shortest time, so that a steady flow of due events is moved in groups.
+_GROUP_SECONDS = 0.1
+#: Events per statement.
+_PAGE = 1000
+
+
+class DelayedEvents:
+    """The periodic task that releases due events."""
+
+    def __init__(self, context: RelayContext, access: DelayAccess) -> None:
+        self._context = context
+        self._access = access
+        self._table = context.store.delayed
+        self.timer = Timer()
+
+    @property
+    def due_at(self) -> float:
+        return self.timer.due_at
+
+    def run_due(self) -> None:
+        if self.timer.is_due():
+            self.timer.reset(self._check())
+
+    def _check(self) -> float:
+        """Release due events for one time slice, and return the seconds until the next check."""
+        connection = self._context.connect()
+        if self._access.missing(connection):  # the status reports any overdue event
+            return _CHECK_SECONDS
+        try:
+            times = self._table.due_times(connection)
+        except psycopg.errors.InsufficientPrivilege:
+            self._access.check_again()
+            return _CHECK_SECONDS
+        until = self._context.slice_deadline()
+        next_due = math.inf
+        for topic in sorted(times.first, key=times.first.__getitem__):  # the most overdue first
+            if is_queue(topic):
+                continue
+            if times.first[topic] > times.now:
+                next_due = min(next_due, times.first[topic])
+                break
+            if self._release(connection, topic, times.now, until):
+                next_due = times.now  # the topic's next due time is unknown
+                if clock.monotonic() >= until:
+                    return 0.0
+        return min(max(next_due - times.now, _GROUP_SECONDS), _CHECK_SECONDS)
+
+    def _release(self, connection: Connection, topic: str, due_by: float, until: float) -> int:
+        """Release a topic's events until none is due or the time slice has ended, and return their number."""
+        total = 0
+        try:
+            while True:
+                released = self._table.release_due(connection, topic, due_by, _PAGE)
+                total += released
+                if released < _PAGE or clock.monotonic() >= until:
+                    break
+        except (psycopg.errors.InsufficientPrivilege, psycopg.IntegrityError) as error:
+            self._access.record_failure(topic, error)
+        return total
