@@ -6,6 +6,7 @@ import re
 import signal
 import subprocess
 from collections.abc import Iterator
+from datetime import timedelta
 from itertools import count, permutations, product
 from pathlib import Path
 from typing import NamedTuple
@@ -196,6 +197,30 @@ def test_upgrade_and_rollback_under_load(commit: str, deployment: Deployment, re
     deployment.stop(old[2:])
     eventually(lambda: deployment.harness.violations() == {}, message="all guarantees hold", poll_seconds=0.1)
     assert [process.poll() for process in old[:2]] == [None, None]
+    assert deployment.logged_problems() == set()
+
+
+@pytest.mark.parametrize("commit", [PREVIOUS])
+def test_delayed_event_beside_the_previous_release(commit, deployment, release):
+    harness = deployment.harness
+    deployment.migrate(release)
+    relay, worker = deployment.start(release, *SERVICE[:2], OUTBOX_TRIM_SECONDS="0.1")
+    deployment.migrate(ROOT)
+    [due] = harness.write(version=None, run_at=timedelta(0))
+    harness.write(version=None, run_at=timedelta(minutes=5))  # a job's copy would be released by now
+    harness.write(version=None, run_at=timedelta(0), topic="other")
+    ordinary = []
+    for _ in range(5):
+        ordinary.extend(harness.write())
+        eventually(lambda: set(harness.effects()) == set(ordinary), poll_seconds=0.1)
+    assert harness.one("SELECT count(*) FROM public.outbox_delayed") == 3
+
+    deployment.stop([relay])
+    deployment.start(ROOT, "outbox relay")
+    eventually(lambda: harness.effects() == dict.fromkeys([*ordinary, due], 1), poll_seconds=0.1)
+    eventually(lambda: harness.length("other") == 1, poll_seconds=0.1)
+    assert harness.one("SELECT count(*) FROM public.outbox_delayed") == 1
+    assert worker.poll() is None
     assert deployment.logged_problems() == set()
 
 

@@ -21,6 +21,6 @@ def _module_url(new_database_url: Callable[[], str]) -> str:
 def url(_module_url: str) -> str:
     """A migrated database with an empty outbox and account A with a zero balance."""
     with psycopg.connect(_module_url) as connection:
-        connection.execute("TRUNCATE outbox, accounts")
+        connection.execute("TRUNCATE outbox, outbox_delayed, accounts")
         connection.execute("INSERT INTO accounts VALUES ('A', 0)")
     return _module_url

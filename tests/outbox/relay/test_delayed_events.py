@@ -1,0 +1,187 @@
+"""Delayed events: published once and never early, without holding up anything while they wait."""
+
+import logging
+import uuid
+from datetime import UTC, datetime, timedelta
+
+import psycopg
+import pytest
+
+from outbox import context
+from outbox.store import Store
+from outbox.store.delayed import DelayedQueries
+from tests.support import loop_clock
+from tests.support.ledger_retention import age, aged_id, consume, create_partition, delete_streams, ledger_rows
+from tests.support.relay_harness import TOPIC, RelayHarness, drain
+
+HOUR = timedelta(hours=1)
+PAST = datetime(2020, 1, 1, tzinfo=UTC)
+
+
+class Site(RelayHarness):
+    def delay(self, run_at=HOUR, number=1, **fields):
+        return self.write(number, version=None, run_at=run_at, **fields)
+
+    def make_due(self):
+        self.db.execute("UPDATE public.outbox_delayed SET due_at = now()")
+
+    def waiting(self):
+        return self.one("SELECT count(*) FROM public.outbox_delayed")
+
+
+@pytest.fixture
+def site(database_url, redis_url, prefix):
+    with Site(database_url, redis_url, prefix) as created:
+        yield created
+
+
+def a_second_later(relay):
+    loop_clock.advance(1)
+    return drain(relay)
+
+
+@pytest.mark.core
+def test_event_is_published_once_when_due_and_blocks_no_later_event(site):
+    relay = site.relay()
+    with context.bind(tenant="acme"):
+        deadline = site.delay()
+    payment = site.write()
+    a_second_later(relay)
+    assert site.ids() == payment
+    site.make_due()
+    for _ in range(2):
+        a_second_later(relay)
+        assert site.ids() == payment + deadline
+    assert site.entries()[1]["tenant"] == "acme"
+    assert site.waiting() == 0
+
+
+def test_only_due_events_are_released_in_the_order_of_their_times(site):
+    site.delay(datetime.max.replace(tzinfo=UTC))
+    second = site.delay(PAST + HOUR)
+    first = site.delay(PAST)
+    other = site.delay(PAST, topic="other")
+    site.delay(topic="later")
+    a_second_later(site.relay())
+    assert (site.ids(), site.ids("other"), site.waiting()) == (first + second, other, 2)
+
+
+def test_next_check_is_at_the_due_time(site, monkeypatch):
+    monkeypatch.setattr("outbox.relay.delayed_events._CHECK_SECONDS", 86_400)
+    relay = site.relay()
+    site.delay(timedelta(hours=2), topic="a")
+    site.delay(HOUR, topic="b")
+    assert relay._delayed_events._check() == pytest.approx(3600, abs=120)
+
+
+def test_burst_continues_at_once_after_its_time_slice(site, monkeypatch):
+    monkeypatch.setattr("outbox.relay.delayed_events._PAGE", 2)
+    monkeypatch.setattr("outbox.relay.context._TIME_SLICE_SECONDS", 0)
+    burst = site.delay(PAST, 7)
+    relay = site.relay()
+    assert relay.run_once().sealed == 2
+    drain(relay)
+    assert sorted(site.ids()) == burst
+
+
+@pytest.mark.parametrize("is_reply_lost", [False, True])
+def test_crash_around_the_release_with_redis_losing_its_data(site, monkeypatch, is_reply_lost):
+    original = DelayedQueries.release_due
+
+    def crash(*arguments):
+        if is_reply_lost:
+            original(*arguments)
+        raise psycopg.OperationalError("connection lost")
+
+    deadline = site.delay(PAST)
+    with monkeypatch.context() as patched, pytest.raises(psycopg.OperationalError):
+        patched.setattr(DelayedQueries, "release_due", crash)
+        site.relay().run_once()
+    relay = site.relay()
+    a_second_later(relay)
+    delete_streams(site)
+    a_second_later(relay)
+    assert (site.outbox(), site.ids()) == (deadline, deadline)
+
+
+def test_relay_skips_the_event_that_another_is_releasing(site):
+    relay = site.relay()
+    drain(relay)
+    first = site.delay(PAST)
+    second = site.delay(PAST + HOUR)
+    with site.connect() as other:
+        assert Store().delayed.release_due(other, TOPIC, (PAST + HOUR).timestamp(), 1) == 1
+        a_second_later(relay)
+        assert site.ids() == second
+    a_second_later(relay)
+    assert site.ids() == second + first
+
+
+@pytest.mark.long
+def test_delay_outlasts_every_retention_and_holds_back_none(site):
+    site.make_tables()
+    partition = create_partition(site, 91, 89)
+    [deadline] = site.delay(timedelta(days=1), id=aged_id(90))
+    [earlier] = site.write(id=aged_id(90))
+    relay = site.relay(trim_seconds=0.001, check_seconds=0.001, stream_keep_seconds=0)
+    relay._partitions.timer.reset(3600)  # rows in the default partition expire one by one
+
+    def settle():
+        for _ in range(2):
+            a_second_later(relay)
+            effects = consume(site)
+        relay._maintenance.retention_timer.trigger()
+        relay._maintenance.run_due()
+        return effects
+
+    assert settle() == {earlier: 1}
+    site.write(topic="other")
+    settle()
+    for _ in range(3):
+        age(site, 90)
+        settle()
+    assert (site.outbox(), ledger_rows(site), site.one("SELECT to_regclass(%s)", partition)) == ([], 0, None)
+    site.make_due()
+    assert settle() == {earlier: 1, deadline: 1}
+    delete_streams(site)
+    site.delay(PAST, id=uuid.UUID(deadline))
+    assert settle() == {earlier: 1, deadline: 1}
+    assert site.outbox() == [deadline, deadline]
+
+
+def test_refused_event_waits_and_holds_up_no_other_topic(site, caplog):
+    site.db.execute("ALTER TABLE public.outbox ADD CONSTRAINT own_rule CHECK (topic <> 'refused')")
+    refused = site.delay(PAST, topic="refused", payload={"card": "secret"}, key="secret")
+    other = site.delay(PAST + HOUR)
+    relay = site.relay()
+    with caplog.at_level(logging.ERROR):
+        for _ in range(3):
+            a_second_later(relay)
+    assert [line.action for line in caplog.records if line.levelno == logging.ERROR] == ["delayed_events_refused"]
+    assert "secret" not in caplog.text
+    assert (site.ids(), site.waiting()) == (other, 1)
+    site.db.execute("ALTER TABLE public.outbox DROP CONSTRAINT own_rule")
+    a_second_later(relay)
+    assert site.ids("refused") == refused
+
+
+def test_relay_that_loses_its_privileges_publishes_the_rest_and_resumes(site):
+    role = f"relay_{uuid.uuid4().hex}"
+    site.db.execute(f"CREATE ROLE {role}; GRANT ALL ON ALL TABLES IN SCHEMA public TO {role}")
+    relay = site.relay()
+    try:
+        relay._context.connect().execute(f"SET ROLE {role}")
+        a_second_later(relay)
+        site.db.execute(f"REVOKE ALL ON public.outbox_delayed FROM {role}")
+        deadline = site.delay(PAST)
+        payment = site.write()
+        for _ in range(2):
+            a_second_later(relay)
+        assert site.ids() == payment
+        site.db.execute(f"GRANT ALL ON public.outbox_delayed TO {role}")
+        loop_clock.advance(60)
+        drain(relay)
+        assert site.ids() == payment + deadline
+    finally:
+        relay.close()
+        site.db.execute(f"DROP OWNED BY {role}; DROP ROLE {role}")
