@@ -18,17 +18,18 @@ from outbox.postgres.schema import is_readable
 from outbox.store.statements import Connection, Queries
 
 _RELEASE = """
-    WITH released AS (
-        DELETE FROM {outbox_delayed} WHERE topic = %(topic)s AND {fence} AND event_id = ANY (ARRAY(
-            SELECT event_id FROM {outbox_delayed} WHERE topic = %(topic)s AND SELECTION))
-        RETURNING *
-    )
+    WITH released AS (DELETE FROM {outbox_delayed} WHERE {fence} AND SELECTION RETURNING *)
     INSERT INTO {outbox} ({columns}) SELECT {columns} FROM released ORDER BY due_at, event_id
 """
-_RELEASE_DUE = _RELEASE.replace(
-    "SELECTION", "due_at <= to_timestamp(%(until)s::float8) ORDER BY due_at LIMIT %(limit)s FOR UPDATE SKIP LOCKED"
-)
-_RELEASE_BY_ID = _RELEASE.replace("SELECTION", "event_id = ANY (%(ids)s::uuid[]) ORDER BY event_id FOR UPDATE")
+#: Deleting by ctid saves an index probe per row. A row that is replaced meanwhile is left to the next call.
+_DUE = """ctid = ANY (ARRAY(
+    SELECT ctid FROM {outbox_delayed} WHERE topic = %(topic)s AND due_at <= to_timestamp(%(until)s::float8)
+    ORDER BY due_at LIMIT %(limit)s FOR UPDATE SKIP LOCKED))"""
+_BY_ID = """topic = %(topic)s AND event_id = ANY (ARRAY(
+    SELECT event_id FROM {outbox_delayed} WHERE topic = %(topic)s AND event_id = ANY (%(ids)s::uuid[])
+    ORDER BY event_id FOR UPDATE))"""
+_RELEASE_DUE = _RELEASE.replace("SELECTION", _DUE)
+_RELEASE_BY_ID = _RELEASE.replace("SELECTION", _BY_ID)
 
 
 @dataclass(frozen=True, slots=True)

@@ -16,6 +16,7 @@ from benchmarks.suites import (
     checkouts,
     consumer,
     copies,
+    delayed,
     flushes,
     growth,
     idle,
@@ -152,6 +153,12 @@ def test_bulk_memory_measures_each_write_without_and_with_a_relay(bench: Bench) 
     kept = bulk_memory.measure(bench)
     assert list(kept) == ["record", "outbox_record", "recorded table"]
     assert all(min(pair) > 0 for pair in kept.values())
+
+
+def test_delayed_does_each_work_without_and_with_waiting_events(bench):
+    rates = delayed.measure(bench, rounds=1)
+    assert {"backlog", "due at once"} < rates.keys()
+    assert all(without > 0 and waiting > 0 for [without], [waiting] in rates.values())
 
 
 def test_bulk_memory_measures_the_peak_at_two_sizes(bench: Bench) -> None:

@@ -109,12 +109,15 @@ def test_event_snippets_record_events(engine: Engine, database_url: str) -> None
         defined(shown(page, "record"), "close", Wallet=Wallet)(session, "w1")
         defined(shown(page, "schema"), "reopen")(session, "w1")
         session.connection().exec_driver_sql(shown(page, "sql"))
+        defined(shown(page, "delayed"), "place")(session, "o1")
     with engine.connect() as connection:
         query = "SELECT type, key, version, payload::text FROM {}.outbox_events ORDER BY position"
         assert connection.exec_driver_sql(query.format("public")).fetchall() == [
             ("wallet.closed", "w1", 1, '{"by":"owner"}'),
             ("wallet.closed", "w1", 3, '{"by": "clerk"}'),
+            ("order.placed", "o1", None, "{}"),
         ]
+        assert connection.exec_driver_sql("SELECT type FROM public.outbox_delayed").fetchall() == [("order.overdue",)]
         assert connection.exec_driver_sql(query.format("events")).fetchall() == [("wallet.reopened", "w1", None, "{}")]
 
 
