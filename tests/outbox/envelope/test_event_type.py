@@ -143,8 +143,8 @@ def test_envelope_refuses_an_event_of_another_declaration(topic, type, field):
 
 
 def test_field_of_a_job_names_the_remedy():
-    with pytest.raises(TypeError, match=r"run_at.*outbox\.Job"):
-        Event(topic="orders", type="placed", payload={}, run_at=datetime.now(UTC))
+    with pytest.raises(TypeError, match=r"priority.*outbox\.Job"):
+        Event(topic="orders", type="placed", payload={}, priority="high")
     with pytest.raises(TypeError, match=r"priority.*outbox\.Job"):
         PLACED(Placed(1), priority="high")
     with pytest.raises(TypeError, match=r"'keys'[^:]*$"):
