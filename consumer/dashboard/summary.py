@@ -20,6 +20,7 @@ from outbox.diagnostics.models import (
 )
 from outbox.diagnostics.rates import StatusSnapshot
 from outbox.envelope import QUEUE_PREFIX, is_queue
+from outbox.store.status import DelayedCount
 from outbox.text.counts import LowerBound, format_count
 from outbox.text.formatting import format_duration
 from outbox.transport import topic_of
@@ -34,6 +35,7 @@ class Topic:
         groups: One per consumer. Its dead letters and waiting events include those of all the topic's streams.
         former_groups: The totals of each consumer that has failures but no group.
         table: The table that records its changes on this topic.
+        delayed: Its delayed events, or None if they are unknown.
     """
 
     name: str
@@ -45,6 +47,7 @@ class Topic:
     subscribers: list[str] = field(default_factory=list)  # of a topic without events, except former groups
     has_outbox: bool = True  # see `Status.has_outbox`
     table: RecordedTableStatus | None = None
+    delayed: DelayedCount | None = None
     copies: list[tuple[str, CopySummary]] = field(default_factory=list)  # with their consumers
 
     def copies_using(self, column: str) -> list[tuple[str, CopySummary]]:
@@ -94,6 +97,8 @@ def topics(found: Overview) -> list[Topic]:
     ungrouped = _ungrouped_by_topic(found)
     for topic in by_name.values():
         topic.has_outbox = status.has_outbox
+        if status.delayed_events is not None:
+            topic.delayed = status.delayed_events.get(topic.name, DelayedCount(0))
         for consumer in status.consumers:
             topic.copies += [(consumer.name, copy) for copy in consumer.copies if copy.topic == topic.name]
         by_consumer = ungrouped.get(topic.name, {})
@@ -110,6 +115,7 @@ def topics(found: Overview) -> list[Topic]:
 def _expected_topics(status: Status) -> set[str]:
     """Return the topics that this database records or reads. A recorded table's has no stream until its first event."""
     names = {table.topic for table in status.recorded_tables}
+    names.update(status.delayed_events or ())
     if not status.redis_error:
         names.update(topic for each in status.consumers if each.is_local for topic in each.topics)
     return names
@@ -234,7 +240,7 @@ class Stage:
 
 #: The problems that color each stage.
 _STAGE_PROBLEMS: Final = {
-    "unpublished": ("stale-relay", "relay-missing", "backlog-old", "stream-paused"),
+    "unpublished": ("stale-relay", "relay-missing", "backlog-old", "delayed-overdue", "stream-paused"),
     "streams": ("redis-unavailable", "redis-data-lost", "stream-unusable"),
     "consumers": ("consumer-absent", "consumer-stalled", "consumer-paused", "operator-pause", "group-behind"),
     "failures": (
@@ -274,6 +280,8 @@ def _unpublished_stage(status: Status, rate: float | None) -> Stage:
         caption = "in the outbox, publishing is paused"
     elif not status.unpublished:
         caption = "no backlog"
+    if (delayed := status.delayed_total) and delayed.events:
+        caption += f" · {delayed.events:,} delayed"
     return Stage("unpublished", status.unpublished, caption, rate)
 
 

@@ -17,6 +17,7 @@ from outbox.diagnostics.models import (
     QueueStatus,
     RecordedTableStatus,
     ReplayStreamStatus,
+    Status,
     StreamStatus,
 )
 from outbox.doctor import Finding
@@ -69,7 +70,7 @@ def _holdups(
     for backlog in backlogs:
         if backlog.count and not backlog.consumer:
             yield f"queue {queue_of(backlog.stream)} has {format_count(backlog.count, 'job')} and no consumer"
-    yield from (problem.what for problem in problems if problem.code == "relay-missing")
+    yield from (problem.what for problem in problems if problem.code in ("relay-missing", "delayed-overdue"))
 
 
 def state_line(state: ConsumerState) -> str:
@@ -110,6 +111,7 @@ def status_lines(overview: Overview, states: Sequence[ConsumerState] = ()) -> It
     yield from map(plain, repaired_losses(found.redis_losses))
     for topic, (count, age) in sorted(found.unsealed.items()):
         yield f"topic {topic}: {format_count(count, 'event')} awaiting a relay (oldest {_seconds(age)})"
+    yield from _delayed_lines(found)
     yield from map(state_line, states)
     for consumer in found.consumers:
         yield from schedule_lines(consumer)
@@ -144,6 +146,16 @@ def status_lines(overview: Overview, states: Sequence[ConsumerState] = ()) -> It
         )
     for each in ungrouped:
         yield plain(f"stream {each.stream}  consumer {each.consumer}: no group{_failure_counts(each)}")
+
+
+def _delayed_lines(status: Status) -> Iterator[str]:
+    if status.has_outbox and status.delayed_events is None:
+        yield "delayed events: ? (this role cannot read outbox_delayed)"
+    for topic, count in sorted((status.delayed_events or {}).items()):
+        line = f"topic {topic}: {format_count(count.events, 'delayed event')}"
+        if count.due:
+            line += f", {count.due:,} due{_oldest(count.overdue_seconds)}"
+        yield plain(line)
 
 
 def _recorded_table_line(table: RecordedTableStatus) -> str:

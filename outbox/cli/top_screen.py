@@ -94,6 +94,10 @@ class Screen:
             f"relays {'?' if status.relays is None else status.relays}",
             f"{unsealed(last.found):,} awaiting a relay",
         ]
+        if status.delayed_total is None:
+            words.append("? delayed")
+        elif status.delayed_total.events:
+            words.append(f"{status.delayed_total.events:,} delayed")
         if not status.has_outbox:
             words = ["no outbox in this database", time.strftime("%H:%M:%S"), "relays and unpublished events unknown"]
         if status.memory_share is not None:

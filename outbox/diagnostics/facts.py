@@ -16,6 +16,7 @@ from outbox.errors import StreamUnusable, TransportError
 from outbox.extension import KeyVersion
 from outbox.store import StoredPause, StreamHead
 from outbox.store.recorded_tables import RecordedTable
+from outbox.store.status import DelayedCount
 from outbox.transport import DeliveryState, GroupState, JobState, Marker, QueueState, StreamState
 from outbox.transport.losses import LossRecord
 from outbox.transport.naming import Namespace, outbox_of, topic_of
@@ -50,6 +51,8 @@ class OutboxFacts:
     Attributes:
         identity: See `EpochQueries.identity`.
         groups: By stream and group, the last fully acknowledged batch.
+        relay_lacks: By a connected relay's login, the privileges for delayed events that it lacks. Read only if such an
+            event is due.
     """
 
     identity: str = ""
@@ -65,11 +68,13 @@ class OutboxFacts:
     backfill_seconds: Mapping[tuple[str, str], float | None] = field(default_factory=dict)
     pauses: Mapping[str, StoredPause] = field(default_factory=dict)
     tables: Sequence[RecordedTable] = ()
+    delayed_events: Mapping[str, DelayedCount] | None = field(default_factory=dict)
+    relay_lacks: Mapping[str, Sequence[str]] = field(default_factory=dict)
     #: The topics and queues of which it has events or consumer groups.
     topics: frozenset[str] = field(init=False)
 
     def __post_init__(self) -> None:
-        streams = {*(head.stream for head in self.heads), *self.unsealed, *self.groups}
+        streams = {*(head.stream for head in self.heads), *self.unsealed, *self.groups, *(self.delayed_events or ())}
         object.__setattr__(self, "topics", frozenset(map(topic_of, streams)))
 
     @property

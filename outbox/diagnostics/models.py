@@ -10,6 +10,7 @@ from typing import Final, Literal
 from outbox.defaults import MAX_AGE_SECONDS, MAX_FAILING
 from outbox.diagnostics.facts import Facts
 from outbox.envelope import QUEUE_PREFIX, is_queue
+from outbox.store.status import DelayedCount
 from outbox.transport import topic_of
 from outbox.transport.reports import ConsumerStatus
 
@@ -225,6 +226,8 @@ class Status:
         has_outbox: False if the database has only consumer tables. All streams are then foreign.
         redis_losses: Recent data losses in Redis that concern this outbox or this database's consumers, newest first.
         recorded_tables: The tables that record their changes in this outbox, sorted by name.
+        delayed_events: By topic, the events that wait for their ``run_at``. They are no backlog. None if the role
+            cannot read them, or without an outbox.
     """
 
     relays: int | None
@@ -246,6 +249,19 @@ class Status:
     has_outbox: bool = True
     redis_losses: list[RedisLoss] = field(default_factory=list)
     recorded_tables: list[RecordedTableStatus] = field(default_factory=list)
+    delayed_events: dict[str, DelayedCount] | None = field(default_factory=dict)
+
+    @property
+    def delayed_total(self) -> DelayedCount | None:
+        """The delayed events of all topics, or None if they are unknown."""
+        if self.delayed_events is None:
+            return None
+        counts = self.delayed_events.values()
+        return DelayedCount(
+            events=sum(each.events for each in counts),
+            due=sum(each.due for each in counts),
+            overdue_seconds=max((each.overdue_seconds for each in counts), default=0.0),
+        )
 
     @property
     def unpublished(self) -> int:

@@ -18,7 +18,7 @@ from outbox.doctor.redis_checks import stream_unusable
 from outbox.errors import OtherOutbox, SettingsError, StreamUnusable, TransportError
 from outbox.extension import consumer_extension
 from outbox.postgres.partitioned_table import MOVED_ROWS
-from outbox.postgres.roles import DELAYING, MAINTENANCE, merge_privileges
+from outbox.postgres.roles import DELAYING, MAINTENANCE, missing_privileges
 from outbox.relay.recovery.lease import Candidate
 from outbox.relay.registration import name_taken, propose_namespace
 from outbox.relay.streams import check_marker_owners, stale_reason
@@ -50,7 +50,8 @@ class DatabaseState:
 def check_outbox(
     connection: Connection, store: Store, settings: RelaySettings, known: DatabaseState
 ) -> Iterator[Finding]:
-    yield check_purge_privileges(connection, settings.schema_name, merge_privileges(MAINTENANCE, DELAYING))
+    yield check_purge_privileges(connection, settings.schema_name, MAINTENANCE)
+    yield _delay_privileges(connection, settings.schema_name)
     yield check_partition_privileges(connection, settings.schema_name, "outbox")
     yield from _partitions(connection, store, settings)
     known.candidate = Candidate.read(store, connection)
@@ -58,6 +59,18 @@ def check_outbox(
         known.progress = store.groups.progress(connection)
         known.outbox = read_publishing(store, connection, _MAX_UNSEALED)
     yield from _lanes(known.outbox.heads, settings)
+
+
+def _delay_privileges(connection: Connection, schema: str) -> Finding:
+    with read_only_transaction(connection):
+        missing = missing_privileges(connection, schema, DELAYING)
+    if not missing:
+        return ok("delay-rights", "this role can publish delayed events")
+    return warning(
+        "delay-rights",
+        f"this role lacks {', '.join(missing)}: delayed events are not published, and long-delayed jobs block cleanup",
+        f"Grant these privileges in schema {schema}.",
+    )
 
 
 def check_name(connection: Connection, store: Store, router: Router, settings: RelaySettings) -> Iterator[Finding]:

@@ -254,6 +254,14 @@ METRICS: Final = (
         "Age of the oldest unpublished event.",
     ),
     Metric(
+        "outbox_delayed_events",
+        "gauge",
+        ("topic",),
+        "events",
+        "state",
+        "Events that wait for their run_at. At most 100,000 are counted, in equal shares per topic.",
+    ),
+    Metric(
         "outbox_stream_entries",
         "gauge",
         ("stream",),

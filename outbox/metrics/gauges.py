@@ -149,6 +149,8 @@ def _relay_gauges(overview: Overview, configured_name: str | None) -> GaugeValue
     for topic, (events, seconds) in status.unsealed.items():
         values.add("outbox_backlog_events", (topic,), events)
         values.set_max("outbox_backlog_seconds", (topic,), seconds)
+    for topic, delayed in (status.delayed_events or {}).items():
+        values.add("outbox_delayed_events", (topic,), delayed.events)
     for stream in status.streams:
         _add_stream(values, stream)
     for backlog in backlogs(status):  # unlike a group's progress, a backlog omits the jobs that are not yet due

@@ -39,7 +39,7 @@ def retire(settings: RelaySettings, name: str | None = None, *, force: bool = Fa
         if not force and (unfinished := list(_unfinished(store, connection, transport))):
             raise SettingsError(
                 f"the outbox was not retired: {'; '.join(unfinished)}. Stop its producers, and run its relay until "
-                "`outbox status` shows nothing unacknowledged. To abandon these events, use --force"
+                "`outbox status` shows nothing delayed or unacknowledged. To abandon these events, use --force"
             )
         if _has_relay(store, connection, transport):
             raise SettingsError("the outbox was not retired: its relay would register it again. Stop the relay first")

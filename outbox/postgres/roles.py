@@ -195,25 +195,29 @@ def _name(*parts: str) -> str:
     return sql.Identifier(*parts).as_string(None)
 
 
-def missing_privileges(connection: psycopg.Connection[Any], schema: str, wanted: Privileges) -> list[str]:
-    """Return the privileges that the current role lacks, such as ``INSERT on outbox``.
+def missing_privileges(
+    connection: psycopg.Connection[Any], schema: str, wanted: Privileges, role: str | None = None
+) -> list[str]:
+    """Return the privileges that a role lacks, such as ``INSERT on outbox``.
 
     Args:
         wanted: Comma-separated privileges by table. Missing tables are skipped.
+        role: Default: the current role.
     """
     pairs = [(table, privilege) for table, privileges in wanted.items() for privilege in privileges.split(", ")]
     rows = connection.execute(
         """
         SELECT 'USAGE on schema ' || nspname FROM pg_catalog.pg_namespace
-        WHERE nspname = %(schema)s AND NOT has_schema_privilege(oid, 'USAGE')
+        WHERE nspname = %(schema)s AND NOT has_schema_privilege(coalesce(%(role)s::name, current_user), oid, 'USAGE')
         UNION ALL
         SELECT wanted.privilege || ' on ' || wanted.name
         FROM unnest(%(tables)s::text[], %(privileges)s::text[]) AS wanted (name, privilege)
         JOIN pg_catalog.pg_class c ON c.relname = wanted.name
         JOIN pg_catalog.pg_namespace n ON n.oid = c.relnamespace AND n.nspname = %(schema)s
-        WHERE NOT has_table_privilege(c.oid, wanted.privilege)
+        WHERE NOT has_table_privilege(coalesce(%(role)s::name, current_user), c.oid, wanted.privilege)
         """,
         {
+            "role": role,
             "schema": schema,
             "tables": [table for table, _ in pairs],
             "privileges": [privilege for _, privilege in pairs],

@@ -2,12 +2,30 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
+from dataclasses import dataclass
+
 from outbox.postgres import poolers
 from outbox.postgres.partitioned_table import relation_sizes
 from outbox.store.batches import BatchQueries
 from outbox.store.statements import Connection, Statements
 from outbox.store.windows import INITIAL_WINDOW
 from outbox.text.counts import LowerBound
+
+
+@dataclass(frozen=True, slots=True)
+class DelayedCount:
+    """A topic's delayed events. The field names are keys of the status's JSON.
+
+    Attributes:
+        events: Those that no relay has moved to the outbox yet.
+        due: Those among them whose time has come.
+        overdue_seconds: For how long the oldest of those has been both recorded and due, or 0.
+    """
+
+    events: int
+    due: int = 0
+    overdue_seconds: float = 0.0
 
 
 class StatusQueries:
@@ -43,6 +61,36 @@ class StatusQueries:
             return {topic: (LowerBound(count), age) for topic, count, age in rows}
         return {topic: (count, age) for topic, count, age in rows}
 
+    def delayed(self, connection: Connection, topics: Sequence[str], limit: int) -> dict[str, DelayedCount]:
+        """Count the topics' delayed events, and return lower bounds for a topic that has its share of `limit`.
+
+        Each topic has a share, so that a large one cannot hide another's overdue events. Scans outbox_delayed_due, and
+        needs only the due events' rows.
+        """
+        if not topics:
+            return {}
+        share = max(limit // len(topics), 1)
+        rows = connection.execute(
+            self._sql("""
+            SELECT name, events, due, coalesce(extract(epoch FROM statement_timestamp() - due_since), 0)::float8
+            FROM unnest(%(topics)s::text[]) AS name, LATERAL (
+                SELECT count(*) AS events FROM (
+                    SELECT FROM {outbox_delayed} WHERE topic = name ORDER BY due_at LIMIT %(share)s) AS counted
+            ) AS every_event, LATERAL (
+                SELECT count(*) AS due, min(greatest(due_at, created_at)) AS due_since FROM (
+                    SELECT due_at, created_at FROM {outbox_delayed}
+                    WHERE topic = name AND due_at <= statement_timestamp() ORDER BY due_at LIMIT %(share)s) AS counted
+            ) AS due_events
+            WHERE events > 0
+            """),
+            {"topics": list(topics), "share": share},
+        )
+
+        def bounded(count: int) -> int:
+            return LowerBound(count) if count == share else count
+
+        return {topic: DelayedCount(bounded(events), bounded(due), max(age, 0.0)) for topic, events, due, age in rows}
+
     def sizes(self, connection: Connection) -> dict[str, int]:
         """Return the size in bytes of the outbox tables. Queries the file system for each partition."""
         return relation_sizes(connection, self._sql.schema, ["outbox", "outbox_batch", "outbox_stream"])
@@ -62,3 +110,14 @@ class StatusQueries:
             (self._application,),
         )
         return int(row[0])
+
+    def relay_logins(self, connection: Connection) -> list[str]:
+        """Return the login roles of the relays that `relay_count` counts. Meaningless behind a pooler."""
+        rows = connection.execute(
+            """
+            SELECT DISTINCT usename::text FROM pg_catalog.pg_stat_activity
+            WHERE application_name = %s AND datname = pg_catalog.current_database() AND usename IS NOT NULL
+            """,
+            (self._application,),
+        )
+        return sorted(login for (login,) in rows)

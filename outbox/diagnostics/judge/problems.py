@@ -40,7 +40,7 @@ from outbox.transport.reports import ConsumerStatus
 #: Problem codes, most harmful first. ``CODE:warning`` ranks a code's warnings separately from its errors.
 BY_HARM: Final = (
     # Publishing has stopped, which affects every consumer. Causes come before their symptoms.
-    *("redis-unavailable", "stale-relay", "relay-missing", "stream-unusable", "backlog-old"),
+    *("redis-unavailable", "stale-relay", "relay-missing", "stream-unusable", "backlog-old", "delayed-overdue"),
     # Data may be lost. "doctor" stands for the codes that only the doctor reports.
     *("events-lost", "redis-data-lost", "table-unrecorded", "copy-unsynced", "database-copy", "consumer-gap", "doctor"),
     # A consumer has stopped, which can fill its stream.
@@ -50,7 +50,8 @@ BY_HARM: Final = (
     *("consumer-failing", "dead-letters", "version-reused", "events-parked"),
     *("schedule-blocked:warning", "consumer-retrying"),
     # Delays.
-    *("backlog-old:warning", "group-missing", "jobs-orphaned", "consumer-gap:warning", "group-behind"),
+    *("backlog-old:warning", "delayed-overdue:warning"),
+    *("group-missing", "jobs-orphaned", "consumer-gap:warning", "group-behind"),
     *("schedule-overdue:warning", "version-reused:warning", "events-parked:warning", "copy-unsynced:warning"),
     # Advice.
     "name-shared",
@@ -181,7 +182,8 @@ def is_producer(status: Status) -> bool:
     """Return whether the database needs a relay. Django creates an outbox even for a service that only consumes."""
     if not status.has_outbox:
         return False
-    is_unused = not (status.batch or status.unsealed or status.relays or status.stale or status.moved)
+    has_events = status.batch or status.unsealed or status.delayed_events
+    is_unused = not (has_events or status.relays or status.stale or status.moved)
     only_consumes = bool(status.streams) and all(stream.is_foreign for stream in status.streams)
     return not (is_unused and only_consumes)
 
@@ -192,13 +194,19 @@ def _relay(found: Overview, thresholds: Thresholds) -> Iterator[Finding]:
     status = found.status
     age = unpublished_seconds(status)
     backlog = f"{format_count(status.unpublished, 'unpublished event')}, oldest {format_duration(age)}"
+    overdue = _overdue_seconds(status)
+    waiting = []
+    if status.unpublished:
+        waiting.append(backlog)
+    if overdue:
+        waiting.append(_describe_overdue(status))
     if problem := relay_problem(
         stale=status.stale,
         is_moved=status.moved,
         relays=status.relays,
-        backlog=backlog if status.unpublished else "",
+        backlog="; ".join(waiting),
         is_relay_expected=True,
-        may_be_restarting=age <= min(thresholds.max_age_seconds, RESTART_SECONDS),
+        may_be_restarting=max(age, overdue) <= min(thresholds.max_age_seconds, RESTART_SECONDS),
     ):
         yield problem
     elif age > thresholds.max_age_seconds and not status.redis_error:
@@ -207,6 +215,39 @@ def _relay(found: Overview, thresholds: Thresholds) -> Iterator[Finding]:
         )
     elif age > RESTART_SECONDS and not status.redis_error:
         yield warning("backlog-old", f"publishing is behind: {backlog}", "Check the relay's log.")
+
+
+def _overdue_seconds(status: Status) -> float:
+    delayed = status.delayed_total
+    return delayed.overdue_seconds if delayed else 0.0
+
+
+def _describe_overdue(status: Status) -> str:
+    due = sum(each.due for each in (status.delayed_events or {}).values())
+    return f"{format_count(due, 'delayed event')} overdue by up to {format_duration(_overdue_seconds(status))}"
+
+
+def _delayed_events(found: Overview, thresholds: Thresholds) -> Iterator[Finding]:
+    status = found.status
+    if status.relays == 0 or status.stale or status.moved or status.redis_error:  # reported as the cause
+        return
+    allowed = min(thresholds.max_age_seconds, RESTART_SECONDS)
+    topics = sorted(topic for topic, each in (status.delayed_events or {}).items() if each.overdue_seconds > allowed)
+    if not topics:
+        return
+    report = error if _overdue_seconds(status) > thresholds.max_age_seconds else warning
+    what = f"{_describe_overdue(status)}, in {', '.join(map(_source, topics))}"
+    yield report("delayed-overdue", what, _overdue_remedy(found)).about(topics=topics)
+
+
+def _overdue_remedy(found: Overview) -> str:
+    upgrade = "A relay of version 0.8.0 never publishes delayed events, so upgrade any such relay."
+    if lacks := found.facts.outbox.relay_lacks:
+        causes = "; ".join(f"{login} lacks {', '.join(missing)}" for login, missing in lacks.items())
+        return f"The relay's login {causes}. Grant that, or reapply the output of `outbox roles`. {upgrade}"
+    if found.status.relays is None:
+        return f"Check that a relay is running, read its log, and run `outbox doctor` with its role. {upgrade}"
+    return f"{upgrade} Otherwise look for delayed_events_refused in its log, unless the number is falling."
 
 
 def _backlogs(found: Overview, thresholds: Thresholds) -> Iterator[Finding]:
@@ -303,6 +344,7 @@ def _unknown_topics(found: Overview, thresholds: Thresholds) -> Iterator[Finding
     remedies = _GroupRemedies(status, thresholds)
     recorded = {*status.unsealed, *(topic_of(stream.stream) for stream in status.streams)}
     recorded |= found.facts.outbox.recorded_topics
+    recorded.update(status.delayed_events or ())
     foreign = {topic_of(stream.stream) for stream in status.streams if stream.is_foreign}
     for consumer in status.consumers:
         if consumer.schedules:  # ticks bypass the outbox
@@ -345,6 +387,7 @@ _CHECKS: Final[Sequence[Callable[[Overview, Thresholds], Iterator[Finding]]]] = 
     loss_problems,
     _failures,
     _relay,
+    _delayed_events,
     _backlogs,
     _stuck_events,
     schedule_problems,

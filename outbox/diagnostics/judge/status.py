@@ -24,6 +24,9 @@ def judge_status(facts: Facts) -> Status:
     queues = [*queue_backlogs(facts), *foreign.queues()]
     unknown = consumer_rules.unknown_topics(facts, consumers) - {topic_of(each.stream) for each in foreign_streams}
     recorded = [each for each in outbox.tables if each.is_recorded]
+    delayed_events = None
+    if outbox.exists and outbox.delayed_events is not None:
+        delayed_events = dict(outbox.delayed_events)
     return Status(
         relays=outbox.relays,
         epoch=outbox.epoch,
@@ -44,6 +47,7 @@ def judge_status(facts: Facts) -> Status:
         has_outbox=outbox.exists,
         redis_losses=redis_losses(redis.losses, facts.now),
         recorded_tables=[RecordedTableStatus(each.name, each.topic, each.columns) for each in recorded],
+        delayed_events=delayed_events,
     )
 
 

@@ -23,6 +23,7 @@ from outbox.diagnostics.judge.problems import BY_HARM, problems
 from outbox.diagnostics.models import FailureCounts, Overview, QueueBacklog, Status, StreamStatus
 from outbox.diagnostics.rates import StatusSnapshot
 from outbox.doctor import Finding, error, warning
+from outbox.store.status import DelayedCount
 from outbox.transport.reports import LOST, LOST_APPLIED, ConsumerStatus, FailureSummary
 from tests.consumer.dashboard.example import group
 from tests.support.browser import browser as browser
@@ -230,3 +231,17 @@ def test_long_lists_are_paged_on_a_phone(browser: Browser, database_url: str) ->
             assert (width, height < 12 * phone["height"]) == (phone["width"], True), path
             page.get_by_role("navigation", name=f"Pages of {noun}").get_by_role("link", name="Next").click()
             page.get_by_text(re.compile(rf"11 to 20 of \d+ {noun}")).wait_for()
+
+
+def test_topic_with_only_delayed_events_is_shown_without_a_problem() -> None:
+    pages = dashboard(replace(HEALTHY, delayed_events={"deadlines": DelayedCount(1234, 2, 0.5)}))
+    page = pages.get("/").text
+    assert "no backlog · 1,234 delayed" in page
+    assert 'class="headline ok"' in page
+    assert "<dt>Delayed</dt><dd>1,234 <small>2 due" in pages.get("/topics").text.split('id="deadlines"')[1]
+
+
+def test_unknown_delayed_events_are_not_shown_as_none() -> None:
+    status = replace(INCIDENT, delayed_events=None)
+    assert "<dt>Delayed</dt><dd>?</dd>" in dashboard(status).get("/topics").text
+    assert "<dt>Delayed</dt>" not in dashboard(INCIDENT).get("/topics").text

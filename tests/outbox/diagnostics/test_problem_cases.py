@@ -13,6 +13,7 @@ from outbox.diagnostics.read.redis import unread_streams
 from outbox.errors import AccessDenied
 from outbox.store import StoredPause
 from outbox.store.recorded_tables import RecordedTable
+from outbox.store.status import DelayedCount
 from outbox.transport.copies import Comparison, Differences, Progress
 from outbox.transport.losses import LossRecord
 from outbox.transport.readers import readers_by_topic
@@ -70,6 +71,14 @@ def waiting(state, overdue, *, seconds=1.0, cause="TimeoutError", workers=0, rep
 
 def unsealed(seconds, **outbox):
     return {"unsealed": {TOPIC: (1, seconds)}, **outbox}
+
+
+def delayed(overdue=0.0, topic=TOPIC, **outbox):
+    return {"delayed_events": {topic: DelayedCount(5, 2 if overdue else 0, overdue)}, **outbox}
+
+
+def only_delayed(facts, **fields):
+    return replace(facts, outbox=replace(facts.outbox, **delayed(**fields)))
 
 
 def lost(seconds=1, *, behind=(), incomplete=()):
@@ -175,6 +184,13 @@ CASES = {
         "nothing to publish": (producer(outbox={"relays": 0}), "warning"),
         "an event during a restart": (producer(outbox=unsealed(10, relays=0)), "warning"),
         "an event for 11 s": (producer(outbox=unsealed(11, relays=0)), "error"),
+        "a delayed event that is not due": (producer(outbox=delayed(relays=0)), "warning"),
+        "a delayed event during a restart": (producer(outbox=delayed(10, relays=0)), "warning"),
+        "a delayed event for 11 s": (producer(outbox=delayed(11, relays=0)), "error"),
+        "a subscriber's first event is delayed": (
+            only_delayed(with_outbox(subscriber(), is_used=False), overdue=11, topic="invoices"),
+            "error",
+        ),
         "moved outbox": (producer(outbox={"is_moved": True}), "error"),
         "behind a pooler": (producer(outbox=unsealed(0.1, relays=None)), None),
         "unused outbox of a subscriber": (with_outbox(subscriber(), is_used=False), None),
@@ -202,6 +218,18 @@ CASES = {
             {"group-missing": "warning", "group-behind": "warning"},
         ),
         "Redis is down": (unavailable(outbox=unsealed(61)), None, {"redis-unavailable": "error"}),
+    },
+    "delayed-overdue": {
+        "not due": (producer(outbox=delayed()), None),
+        "unknown": (producer(outbox={"delayed_events": None}), None),
+        "a topic's first event": (producer(outbox=delayed(topic="clicks"), ledger=tables("clicks")), None),
+        "10 s": (producer(outbox=delayed(10)), None),
+        "11 s": (producer(outbox=delayed(11)), "warning"),
+        "60 s": (producer(outbox=delayed(60)), "warning"),
+        "61 s": (producer(outbox=delayed(61)), "error"),
+        "behind a pooler": (producer(outbox=delayed(61, relays=None)), "error"),
+        "stale relay": (producer(stale="A copy.", outbox=delayed(61)), None, {"stale-relay": "error"}),
+        "Redis is down": (unavailable(outbox=delayed(61)), None, {"redis-unavailable": "error"}),
     },
     "events-lost": {
         "applied": (reporting(failures=failures("dead", cause=LOST_APPLIED, keys=["tea"])), "error"),
@@ -603,6 +631,9 @@ def test_causes_come_first_and_a_warning_can_rank_below_its_error():
 
 #: The facts, and words of their first problem or its remedy.
 WORDING = {
+    "overdue without a relay": (producer(outbox=delayed(61, relays=0)), "no relay is connected: 2 delayed events"),
+    "overdue with a relay": (producer(outbox=delayed(61)), "version 0.8.0"),
+    "overdue behind a pooler": (producer(outbox=delayed(61, relays=None)), "Check that a relay is running"),
     "running with failures": (reporting(failures=failing(TOPIC)), "is failing with TimeoutError: 50 events"),
     "stopped with failures": (producer(workers=0, consumer={"failures": failing(TOPIC)}), "was failing with"),
     "failures in an old report": (reporting(failures=failing(TOPIC), **SILENT), "last reported 61 s ago"),

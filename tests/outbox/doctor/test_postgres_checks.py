@@ -94,6 +94,7 @@ def test_reports_missing_privileges(harness: RelayHarness) -> None:
         found_all = levels()
         assert found_all["database-rights"].level == "ok"
         assert (found_all["upkeep-rights"].level, found_all["partition-rights"].level) == ("warning", "warning")
+        assert found_all["delay-rights"].level == "warning"
         assert "database-unavailable" not in found_all, "a strict relay would wait for that"
         harness.write(1)
         relay = harness.relay(database_url=url)
@@ -112,6 +113,7 @@ def test_reports_missing_privileges(harness: RelayHarness) -> None:
         harness.db.execute(f"GRANT CREATE ON SCHEMA public TO {role}")
         found_all = levels()
         assert (found_all["upkeep-rights"].level, found_all["partition-rights"].level) == ("ok", "ok")
+        assert found_all["delay-rights"].level == "ok"
         harness.db.execute("REVOKE EXECUTE ON FUNCTION public.outbox_rules FROM public")
         assert levels()["partition-rights"].level == "warning"
         harness.db.execute("REVOKE USAGE ON SCHEMA public FROM public")

@@ -102,6 +102,7 @@ def privilege_findings(findings: list[Finding]) -> dict[str, str]:
 RIGHTS = {
     "database-rights",
     "upkeep-rights",
+    "delay-rights",
     "partition-rights",
     "foreign-partitions",
     "roles-shared",

@@ -71,7 +71,8 @@ def violations(world: World, complete_stream: bool = True) -> list[str]:
         lost, twice = recorded - published, published - recorded
         found.append(f"{lost.total()} events are missing from the stream, and {twice.total()} are unexpected")
     for kind in ("paid", "limited"):
-        for key, versions in version_order([fields for fields in entries if fields["type"] == kind]).items():
+        versioned = [fields for fields in entries if fields["type"] == kind and "version" in fields]
+        for key, versions in version_order(versioned).items():
             if versions != sorted(versions):
                 found.append(f"key {key} is published in the order {versions}")
     return found

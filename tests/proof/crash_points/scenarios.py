@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from dataclasses import dataclass, replace
 
-from tests.proof.crash_points import steps
+from tests.proof.crash_points import delayed_steps, steps
 from tests.proof.crash_points.world import World
 from tests.support.committing_service import DRIVERS
 
@@ -85,6 +85,22 @@ SCENARIOS = {
             steps.publish_small_batches,
             _has("count(*) = 4 FROM outbox_batch"),
             steps.with_recorded_events,
+        ),
+        Scenario(
+            "delayed",
+            "a relay moves due events to the outbox and publishes them",
+            delayed_steps.release,
+            lambda world: len(world.entries()) == 5,
+            delayed_steps.with_delayed_events,
+            restart=delayed_steps.restart_after_deadline,
+        ),
+        Scenario(
+            "delayed-lost",
+            "the same after Redis has lost all data, including earlier delayed events",
+            delayed_steps.release,
+            lambda world: len(world.entries()) == 8,
+            delayed_steps.with_redis_flushed,
+            restart=delayed_steps.restart_after_deadline,
         ),
         Scenario(
             "handle",

@@ -26,6 +26,12 @@ def test_relay_and_consumer_recover_from_kills() -> None:
 
 
 @pytest.mark.extended
+def test_delayed_events_are_published_once_and_never_early() -> None:
+    result = prove("delayed", "delayed-lost")
+    assert result.returncode == 0, result.stdout + result.stderr
+
+
+@pytest.mark.extended
 def test_handlers_that_commit_their_own_sessions_recover_from_kills() -> None:
     result = prove("handle-psycopg2", "retry-asyncpg")
     assert result.returncode == 0, result.stdout + result.stderr

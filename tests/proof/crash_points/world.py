@@ -24,7 +24,7 @@ from outbox import Event, Job, record
 from outbox.embedded import PostgresServer
 from outbox.envelope import QUEUE_PREFIX
 from outbox.postgres import schema as schemas
-from outbox.relay import Counts, Relay
+from outbox.relay import Counts, Relay, delayed_events
 from outbox.relay.recovery import lease
 from outbox.settings import RelaySettings
 from tests.proof.crash_points import handlers
@@ -190,6 +190,7 @@ class World:
             with (  # exchanges must not depend on machine load
                 mock.patch.object(durability, "_FLUSH_SECONDS", math.inf),
                 mock.patch.object(durability, "_SHORT_JOB_SECONDS", math.inf),
+                mock.patch.multiple(delayed_events, _CHECK_SECONDS=_NEVER, _GROUP_SECONDS=_NEVER),
                 mock.patch.object(lease, "RENEW_SECONDS", math.inf),
                 mock.patch.object(acknowledgement_delay, "_DELAY_SECONDS", 0.0),  # see `consume_singly`
             ):

@@ -19,6 +19,7 @@ from hypothesis.stateful import RuleBasedStateMachine, run_state_machine_as_test
 
 from tests.proof.evidence import record
 from tests.proof.models.consumer_machine import WORKERS, ConsumerMachine
+from tests.proof.models.delayed_machine import DelayedEventMachine
 from tests.proof.models.job_machine import JobMachine
 from tests.proof.models.joined_machines import JoinedConsumerMachine, JoinedKeyOrderMachine
 from tests.proof.models.key_order_machine import KeyOrderMachine
@@ -30,6 +31,7 @@ from tests.proof.models.server_clocks import clocked_sandbox
 
 MACHINES = {
     "relay": RelayMachine,
+    "delayed": DelayedEventMachine,
     "consumer": ConsumerMachine,
     "joined-consumer": JoinedConsumerMachine,
     "key-order": KeyOrderMachine,

@@ -12,6 +12,7 @@ from hypothesis.stateful import run_state_machine_as_test
 from outbox.errors import StaleConsumer
 from tests.faults import sabotage
 from tests.proof.models.consumer_machine import WORKERS, ConsumerMachine
+from tests.proof.models.delayed_machine import DelayedEventMachine
 from tests.proof.models.job_machine import JobMachine
 from tests.proof.models.joined_machines import JoinedConsumerMachine, JoinedKeyOrderMachine
 from tests.proof.models.key_order_machine import KeyOrderMachine
@@ -50,6 +51,7 @@ def with_sandbox(servers: Any, monkeypatch: pytest.MonkeyPatch) -> Iterator[Call
     ("machine", "steps"),
     [
         (RelayMachine, 50),
+        (DelayedEventMachine, 30),
         (ConsumerMachine, 50),
         (JoinedConsumerMachine, 25),
         (KeyOrderMachine, 50),

@@ -609,3 +609,31 @@ def test_versions_from_another_outbox_are_not_lost(failover):
     failover.outbox.db.execute("UPDATE outbox SET created_at = now() - interval '1 hour'")
     with pytest.raises(SettingsError, match="nothing was compared"):
         failover.reconcile()
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("is_applied", [False, True])
+@pytest.mark.parametrize("is_due_at_once", [False, True])
+def test_delayed_event_whose_release_was_lost_takes_effect_once(failover, is_applied, is_due_at_once):
+    worker, first = begin(failover, Order.NEXT)
+    db = failover.outbox.db
+
+    def release():
+        db.execute("UPDATE outbox_delayed SET due_at = now()")
+        loop_clock.advance(1)
+        drain(failover.relay)
+
+    delayed = failover.publish(Order.ANY, None, run_at=timedelta(days=1))
+    failover.back_up()
+    db.execute("CREATE TEMPORARY TABLE backup AS TABLE outbox_delayed")
+    release()
+    if is_applied:
+        failover.run(worker)
+    failover.lose()
+    db.execute("INSERT INTO outbox_delayed TABLE backup")
+    if not is_due_at_once:  # the search for lost events comes first
+        drain(failover.relay)
+        failover.run(worker)
+    release()
+    failover.run(worker)
+    assert (failover.effects(), failover.letters()) == (first + delayed, [])
