@@ -14,6 +14,7 @@ import signal
 from collections import Counter
 from collections.abc import Callable
 from contextlib import ExitStack
+from datetime import timedelta
 from pathlib import Path
 from typing import Any
 
@@ -166,7 +167,9 @@ class _Scenario:
         number = len(self._traces)
         self._traces.append(secrets.token_hex(16))
         headers = {"traceparent": f"00-{self._traces[number]}-{secrets.token_hex(8)}-01"}
-        event = Event(topic="orders", type="placed", payload={"number": number, **options}, headers=headers)
+        run_at = timedelta(0) if number % 2 else None  # every second order passes through outbox_delayed
+        payload = {"number": number, **options}
+        event = Event(topic="orders", type="placed", payload=payload, headers=headers, run_at=run_at)
         with self._connection.transaction():
             record(self._connection, event)
         return number
