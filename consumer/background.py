@@ -14,6 +14,7 @@ from typing import Any, Final, Self
 import psycopg
 
 from consumer.handlers import Consumer
+from consumer.handlers.subscriptions import check_subscriptions
 from consumer.operations.startup import examine_all, log_handlers
 from consumer.processing.aio.event_loop import HandlerLoop, running_handlers
 from consumer.processing.calls.wrapper import thread_context
@@ -222,6 +223,8 @@ class _ServiceThreads:
             _check_schema(relay_settings, "outbox")
             checks.append((partial(examine, relay_settings, None, settings.schema_name), relay_settings.strict))
         if self._consumers:
+            for consumer in self._consumers:
+                check_subscriptions(consumer)
             log_handlers(self._consumers)
             check_monkey_patching()
             _check_schema(settings, "consumer")

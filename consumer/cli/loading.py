@@ -5,6 +5,7 @@ from __future__ import annotations
 from types import ModuleType
 
 from consumer.handlers import Consumer
+from consumer.handlers.subscriptions import check_subscriptions
 from outbox.cli.importing import import_module, import_or_report
 from outbox.cli.targets import split_target
 from outbox.errors import SettingsError
@@ -14,7 +15,7 @@ def load(target: str) -> Consumer:
     """Import the Consumer named by ``module:name``, with the current directory on the import path.
 
     Raises:
-        SettingsError: The Consumer was not found.
+        SettingsError: The Consumer was not found, or its subscriptions are incomplete.
     """
     module_name, name = split_target(target)
     return _find(import_module(module_name), module_name, name)
@@ -37,4 +38,5 @@ def _find(module: ModuleType, module_name: str, name: str) -> Consumer:
                 f"; found Consumer {other!r}" for other, value in vars(module).items() if isinstance(value, Consumer)
             )
         )
+    check_subscriptions(found)
     return found

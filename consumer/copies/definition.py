@@ -56,10 +56,8 @@ class KeptCopy:
     def types(self) -> tuple[str, str]:
         return self.saved_type, f"{self.type}.deleted"
 
-    def check_beside(self, topics: Sequence[str], copies: Sequence[KeptCopy]) -> None:
-        """Raise SettingsError unless this copy fits a consumer's topics and its other copies."""
-        if self.topic not in topics:
-            raise SettingsError(f"the consumer does not read topic {self.topic!r}; add it to topics")
+    def check_beside(self, copies: Sequence[KeptCopy]) -> None:
+        """Raise SettingsError unless this copy fits a consumer's other copies."""
         for other in copies:
             if other.table == self.table:
                 raise SettingsError(f"table {self.table} is already a copy of topic {other.topic}")

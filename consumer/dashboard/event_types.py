@@ -111,7 +111,7 @@ def _row(type: str | None, consumers: Sequence[Reader]) -> TypeRow:
     for reader in consumers:
         if type in reader.handled:
             row.handled.append(reader)
-        elif type in reader.ignored:
+        elif type in reader.ignored or CATCH_ALL in reader.ignored:
             row.ignored.append(reader)
         elif CATCH_ALL in reader.handled:
             row.catch_all.append(reader)

@@ -25,8 +25,8 @@ class Definition:
         database: object,
     ) -> None:
         self.name = name
-        self.topics = topics
-        self.has_queues = is_queue(topics[0])
+        self.has_queues = any(map(is_queue, topics))
+        self.has_started = False  # internal: a worker has read `topics`, which must not change any more
         self.start = start
         self.retry = retry
         self.database = database
@@ -37,6 +37,11 @@ class Definition:
         self.schedules: list[Schedule] = []
         self.stated_types: set[str] = set()  # internal: those passed to `task` or `periodic` as ``type``
         self.copies: list[KeptCopy] = []  # internal
+
+    @property
+    def topics(self) -> tuple[str, ...]:
+        """The topics that it lists, or else those of its declarations and kept copies. A queue is ``queue/mail``."""
+        return self.handler_table.topics
 
     @property
     def longest_timeout_seconds(self) -> float:
@@ -100,4 +105,5 @@ class Definition:
 
         An ignored `EventType` counts, although it applies only to its own topic.
         """
-        return type in self.handler_table.ignored_types()
+        table = self.handler_table
+        return type in table.ignored_types() or (table.ignores_others and type not in table.handlers)

@@ -11,13 +11,14 @@ from consumer.handlers.dead_callback import DeadCallback
 from consumer.handlers.decorator_types import Callback, F
 from consumer.handlers.definition import Definition
 from consumer.handlers.options import Order, Retry
+from consumer.handlers.subscriptions import check_handled, check_topic_is_known, unread_topic_remedy
 from consumer.handlers.table import CATCH_ALL, Registered
 from consumer.handlers.validation import (
     check_called,
-    check_handled,
     check_method,
     check_order,
     check_retry,
+    check_sources,
     check_timeout,
     check_type,
     warn_of_pattern,
@@ -41,16 +42,16 @@ def handler_decorator(
 ) -> Callable[[F], F]:
     """Check the options of the decorator named `method`, and return the function that registers its handler."""
     check_called(consumer.name, method, type)
-    check_handled(consumer.name, type, consumer.topics)
+    check_handled(consumer, type)
     check_method(consumer.name, method, has_queues=consumer.has_queues)
+    check_topic_is_known(consumer, type)
     # Jobs have no order, and a catch-all handler cannot know which types it will receive.
     needs_order = order is None and not consumer.has_queues and type != CATCH_ALL
     order = Order.ANY if order is None else order
     check_order(consumer.name, order, across_types)
     if timeout_seconds is not None:
         check_timeout(consumer.name, timeout_seconds)
-    if type != CATCH_ALL:
-        warn_of_pattern(consumer.name, type)
+    warn_of_pattern(consumer.name, type)
     retry = check_retry(consumer.name, retry) or consumer.retry
 
     def register(function: F) -> F:
@@ -106,7 +107,11 @@ def add_copy(
     """Bind a copy to its events. It has no function of the application's, so `method` stands in for one."""
     with _explaining_copy(consumer):
         copy = KeptCopy.of(table, topic, type, columns, consumer.copies)
-        copy.check_beside(consumer.topics, consumer.copies)
+        if remedy := unread_topic_remedy(consumer, topic):
+            raise SettingsError(f"the consumer does not read topic {topic!r}; {remedy}")
+        if topic not in consumer.topics:
+            check_sources(consumer.name, [topic], None)
+        copy.check_beside(consumer.copies)
     for each in copy.types:
         check_type(consumer.name, each)
     handler = Registered(method, batch=True, retry=consumer.retry, copy=copy)

@@ -12,11 +12,10 @@ from consumer.handlers.definition import Definition
 from consumer.handlers.job_registration import job_decorator, periodic_decorator, task_decorator
 from consumer.handlers.options import Order, Retry
 from consumer.handlers.registration import add_copy, dead_callback_decorator, handler_decorator
+from consumer.handlers.subscriptions import check_ignored
 from consumer.handlers.tasks import P, R, Task
 from consumer.handlers.validation import (
-    check_called,
     check_database_type,
-    check_handled,
     check_hook,
     check_ignored_order,
     check_name,
@@ -36,7 +35,8 @@ class Consumer(Definition):
     Args:
         name: Identifies the Redis consumer group and the ledger rows, so renaming creates a new consumer. Up to 100
             letters, digits and ``._/-``.
-        topics: The topics to read.
+        topics: The topics to read. By default, those of the declarations (`outbox.EventType`) that it handles or
+            ignores, and of its kept copies. A handler that is registered with a string requires this argument.
         queues: The queues to read, instead of topics. A queue has one consumer.
         start: Where to begin in a topic that is new to this consumer. ``"earliest"`` backfills every event that the
             outbox retains, and ``"latest"`` skips those that were published before the consumer's first start.
@@ -47,7 +47,7 @@ class Consumer(Definition):
             read when a worker starts. By default, the consumer has an engine of its own, from ``DATABASE_URL``.
 
     Attributes:
-        topics: The topic names. Queues appear with their prefix (``queue/mail``).
+        topics: The names of the topics that it reads. Queues appear with their prefix (``queue/mail``).
         dead_callback: The callback registered with `on_dead`, if any.
         schedules: The schedules registered with `periodic`.
 
@@ -60,15 +60,15 @@ class Consumer(Definition):
         self,
         name: str,
         *,
-        topics: Iterable[str] = (),
-        queues: Iterable[str] = (),
+        topics: Iterable[str] | None = None,
+        queues: Iterable[str] | None = None,
         start: Literal["earliest", "latest"] | None = None,
         retry: Retry | None = None,
         database: object = None,
     ) -> None:
         check_name(name)
         sources = check_sources(name, topics, queues)
-        check_start(start, has_queues=is_queue(sources[0]))
+        check_start(start, has_queues=any(map(is_queue, sources)))
         retry = check_retry(name, retry) or Retry()
         check_database_type(name, database)
         super().__init__(name, sources, start, retry, database)
@@ -136,8 +136,9 @@ class Consumer(Definition):
         Raises:
             SettingsError: The type is already handled or ignored; the function takes other arguments, is a
                 generator, or is async with `raw` or without greenlet; its annotations show that the session precedes
-                the event; an annotation or argument is invalid; or the `outbox.EventType` has a topic that the consumer
-                does not read, or another payload class than the annotation.
+                the event; an annotation or argument is invalid; the type is a string, and the consumer has no
+                ``topics``; or the `outbox.EventType` has a topic that ``topics`` omits, or another payload class than
+                the annotation.
         """
         return handler_decorator(
             self, "on", type, retry, timeout_seconds, order=order, across_types=across_types, raw=raw
@@ -207,7 +208,7 @@ class Consumer(Definition):
                 By default, every column is copied from the field of the same name.
 
         Raises:
-            SettingsError: An argument is invalid, the consumer does not read the topic, or it has a handler that could
+            SettingsError: An argument is invalid, ``topics`` omits the topic, or the consumer has a handler that could
                 only receive this table's events. A worker checks the table when it starts.
         """
         add_copy(self, self.keep_copy, table, topic, type, columns)
@@ -401,16 +402,17 @@ class Consumer(Definition):
         Events that are neither handled nor ignored are parked for CONSUMER_NO_HANDLER_SECONDS, then dead-lettered.
 
         Args:
-            types: As for `on`, each is an `outbox.EventType` or a string.
+            types: As for `on`, each is an `outbox.EventType` or a string. ``"*"`` stands for every type of the
+                consumer's topics that has no handler.
             order: With `Order.NEXT`, each event counts as a step in its key's sequence. Use it for types that take a
-                version but need no work.
+                version but need no work. ``"*"`` counts such events by itself in a topic that uses that order.
 
         Raises:
-            SettingsError: A type has a handler or a topic that is not read, or the order is not supported.
+            SettingsError: A type has a handler, or a topic that ``topics`` omits; the order is not supported; or a
+                consumer of queues ignores ``"*"``.
         """
         check_ignored_order(self.name, order, has_queues=self.has_queues)
         for type in types:
-            check_called(self.name, "ignore", type)
-            check_handled(self.name, type, self.topics)
+            check_ignored(self, type)
             self.handler_table.ignore(type, order)
             warn_of_pattern(self.name, type)

@@ -22,7 +22,7 @@ from outbox.text.spelling import closest_name
 
 Wrapper = Callable[[Any, Any], Iterator[object] | AbstractContextManager[object]]
 
-#: The type under which a catch-all handler is registered.
+#: Stands for every type that has no registration of its own, in a catch-all handler or in `Consumer.ignore`.
 CATCH_ALL = "*"
 #: Cached, because a whole backlog may have one unknown type.
 _similar_type = lru_cache(maxsize=256)(closest_name)
@@ -91,9 +91,11 @@ class HandlerTable:
 
     A kept copy or an `EventType` binds a type to one topic. A type that is given as a string is unbound, and its topic
     is None. An event is handled or ignored as the binding of its topic and type says, or else as its unbound type is.
-    Failing both, the catch-all handler receives it.
+    Failing both, the catch-all handler receives it, or ``ignore("*")`` skips it.
 
     Attributes:
+        topics: The topics that the consumer lists, or else those of the bindings so far.
+        derives_topics: The consumer lists none.
         handlers: By type, and then by topic.
         entries: The same handlers by topic and type, for iteration. `find` is faster without a tuple.
         ignored: By topic and type, the order of ignored events. With `Order.NEXT`, each is a step in a sequence.
@@ -102,11 +104,13 @@ class HandlerTable:
 
     def __init__(self, consumer_name: str, topics: Sequence[str]) -> None:
         self._name = consumer_name
-        self._topics = frozenset(topics)
+        self.topics = tuple(topics)
+        self.derives_topics = not topics
         self.handlers: dict[str, dict[str | None, Registered]] = {}
         self.entries: dict[tuple[str | None, str], Registered] = {}
         self.ignored: dict[tuple[str | None, str], Order] = {}
         self.declarations: dict[tuple[str, str], EventType] = {}
+        self._sequenced_topics: set[str | None] = set()  # those of the registrations with `Order.NEXT`
         self._sharing_types: dict[str, list[str]] = {}
         self._digests: dict[str, str] = {}
 
@@ -169,7 +173,7 @@ class HandlerTable:
             SettingsError: A type is declared for that topic, or it is unbound and no other topic would remain for it.
         """
         for type in types:
-            is_displaced = type in self.unbound_types() and self._unbound_topics(type) == {topic}
+            is_displaced = type in self.unbound_types() and self._is_bound_everywhere(type, topic)
             if is_displaced or (topic, type) in self.declarations:
                 raise SettingsError(
                     f"{type!r} already has a handler or is ignored; remove it, or use a second consumer"
@@ -180,15 +184,24 @@ class HandlerTable:
     def _store(self, topic: str | None, type: str, handler: Registered) -> None:
         self.handlers.setdefault(type, {})[topic] = handler
         self.entries[topic, type] = handler
+        self._subscribe(topic, handler.order)
         self._digests = {}
         self._sharing_types = {}
+
+    def _subscribe(self, topic: str | None, order: Order) -> None:
+        if topic is not None and topic not in self.topics:
+            self.topics = tuple(sorted((*self.topics, topic)))  # the same whatever the order of imports
+        if order is Order.NEXT:
+            self._sequenced_topics.add(topic)
 
     def _declare(self, handled: str | EventType) -> None:
         if isinstance(handled, EventType):
             self.declarations[handled.topic, handled.type] = handled
 
-    def _unbound_topics(self, type: str) -> frozenset[str]:
-        return self._topics.difference(self.handlers.get(type, ()))
+    def _is_bound_everywhere(self, type: str, new_topic: str | None = None) -> bool:
+        """Return whether no topic remains for the unbound type. A later registration may add a derived topic."""
+        bound = {new_topic, *self.handlers.get(type, ())}
+        return not self.derives_topics and bound.issuperset(self.topics)
 
     def _check_unhandled(self, topic: str | None, type: str, remedy: str) -> None:
         """Raise SettingsError if another registration would take the events of a new one, or lose its own to it."""
@@ -205,7 +218,7 @@ class HandlerTable:
                 f"consumer {self._name}: {type!r} is registered both as a string, which matches every topic, and as an "
                 "EventType; keep one of them, or use an EventType for each topic"
             )
-        if existing or not self._unbound_topics(type):
+        if existing or self._is_bound_everywhere(type):
             raise SettingsError(
                 f"consumer {self._name}: {type!r} already has a handler, a kept copy; use a second Consumer"
             )
@@ -219,6 +232,7 @@ class HandlerTable:
         self._check_unhandled(*key, "remove that handler, or do not ignore the type")
         if self.ignored.get(key) is not Order.NEXT:
             self.ignored[key] = order
+        self._subscribe(key[0], order)
         self._declare(ignored)
 
     def wrap(self, wrapper: Wrapper) -> None:
@@ -237,7 +251,7 @@ class HandlerTable:
     def ignored_types(self) -> set[str]:
         """Return the ignored types, except those that a handler of the application receives in another topic."""
         types = {type for _, type in self.ignored}
-        found = [(type, self.find(topic, type)) for type in types for topic in self._topics]
+        found = [(type, self.find(topic, type)) for type in types for topic in self.topics]
         return types - {type for type, handler in found if handler and not handler.copy}
 
     def sharing_types(self, topic: str) -> list[str]:
@@ -275,7 +289,32 @@ class HandlerTable:
         return self._ignored_order(topic, type) is Order.NEXT
 
     def _ignored_order(self, topic: str | None, type: str) -> Order | None:
-        return self.ignored.get((topic, type), self.ignored.get((None, type)))
+        if not self.ignores_as_other(topic, type):
+            return self.ignored.get((topic, type), self.ignored.get((None, type)))
+        # A key has one sequence, which would stop at the first version that is skipped without being counted.
+        return Order.ANY if self._sequenced_topics.isdisjoint((topic, None)) else Order.NEXT
+
+    @property
+    def ignores_others(self) -> bool:
+        """Whether the consumer has ``ignore("*")``."""
+        return (None, CATCH_ALL) in self.ignored
+
+    def ignores_as_other(self, topic: str | None, type: str) -> bool:
+        """Return whether ``ignore("*")`` is what skips a type.
+
+        It covers only the consumer's topics. A retry from another topic may belong to a release that reads that topic.
+        """
+        if not self.ignores_others or topic not in self.topics:
+            return False
+        is_named = any(key in self.entries or key in self.ignored for key in ((topic, type), (None, type)))
+        return type == CATCH_ALL or not is_named
+
+    def types_with_unknown_sequence(self) -> list[str]:
+        """Return the unbound `Order.NEXT` types, if ``ignore("*")`` cannot tell in which topic it must count steps."""
+        if len(self.topics) < 2 or self.ignored.get((None, CATCH_ALL)) is not Order.ANY:
+            return []
+        orders = {key: handler.order for key, handler in self.entries.items()} | self.ignored
+        return [type for (topic, type), order in orders.items() if topic is None and order is Order.NEXT]
 
     def leaves_ledger_row(self, topic: str, type: str) -> bool:
         """An ignored event has no ledger row, unless it is a step. An event that awaits a handler has one."""
@@ -322,7 +361,7 @@ class HandlerTable:
     def types_with_unstated_scope(self) -> list[str]:
         """Return the `Order.LATEST` types that omit ``across_types``, if a topic has several types that could share."""
         unstated = []
-        for topic in sorted(self._topics):
+        for topic in sorted(self.topics):
             handlers = self._handlers_in(topic)
             latest = [type for type, handler in handlers.items() if handler.order is Order.LATEST]
             if len(latest) > 1 or CATCH_ALL in latest:

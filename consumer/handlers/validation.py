@@ -34,12 +34,15 @@ def check_name(name: str) -> None:
         raise SettingsError(f"consumer name: must match {CONSUMER_NAME.pattern}, got {name!r}")
 
 
-def check_sources(consumer: str, topics: Iterable[str], queues: Iterable[str]) -> tuple[str, ...]:
-    """Return the distinct topics, or the distinct queues with their prefix."""
+def check_sources(consumer: str, topics: Iterable[str] | None, queues: Iterable[str] | None) -> tuple[str, ...]:
+    """Return the distinct topics, or the distinct queues with their prefix, or nothing if both are omitted."""
+    if topics is None and queues is None:
+        return ()
     for argument, given in (("topics", topics), ("queues", queues)):
         if isinstance(given, str):
             raise SettingsError(f"{argument}: must be a list of {argument}, not one string")
-    topics, queues = list(topics), list(queues)
+    topics = list(topics or ())
+    queues = list(queues or ())
     if topics and queues:
         raise SettingsError(
             f"consumer {consumer}: has topics or queues, not both; create another Consumer for the queues"
@@ -50,7 +53,7 @@ def check_sources(consumer: str, topics: Iterable[str], queues: Iterable[str]) -
     except InvalidEvent as error:
         raise SettingsError(f"{'queues' if queues else 'topics'}: each name {error.rule}") from None
     if not names:
-        raise SettingsError(f"consumer {consumer}: needs at least one topic or queue")
+        raise SettingsError(f"consumer {consumer}: needs at least one topic or queue, but the list is empty")
     if not queues and any(map(is_queue, names)):
         raise SettingsError(f"topics: a name refers to a queue; use queues=[…] and omit the prefix {QUEUE_PREFIX}")
     return names
@@ -68,7 +71,7 @@ def check_method(consumer: str, method: str, *, has_queues: bool) -> None:
     if (method in ("on", "on_batch")) == has_queues:
         raise SettingsError(
             f"consumer {consumer}: {method} is for consumers of {'topics' if has_queues else 'queues'}"
-            + ("; use job for queues" if has_queues else "; use on or on_batch for topics")
+            + ("; use job for queues" if has_queues else "; use on or on_batch for topics, or pass queues=[…]")
         )
 
 
@@ -137,23 +140,6 @@ def check_called(consumer: str, method: str, type: object) -> None:
         )
 
 
-def check_handled(consumer: str, handled: str | EventType, topics: tuple[str, ...]) -> None:
-    """Check what is given to a decorator or to `ignore`."""
-    if isinstance(handled, str):
-        check_type(consumer, handled)
-    elif not isinstance(handled, EventType):
-        raise SettingsError(
-            f"consumer {consumer}: an event type is one string or one outbox.EventType, not {type(handled).__name__}; "
-            "to handle several types with one function, decorate it once for each"
-        )
-    elif is_queue(topics[0]):
-        raise SettingsError(f"consumer {consumer}: reads queues, but an EventType belongs to a topic; use task or job")
-    elif handled.topic not in topics:
-        raise SettingsError(
-            f"consumer {consumer}: does not read {handled.topic!r}, the topic of {handled.type!r}; add it to topics=[…]"
-        )
-
-
 def check_type(consumer: str, type: str) -> None:
     if not isinstance(type, str) or not 1 <= len(type) <= MAX_NAME:
         raise SettingsError(f"consumer {consumer}: an event type has 1 to {MAX_NAME} characters, got {type!r}")
@@ -187,10 +173,10 @@ def check_hook(
 
 def warn_of_pattern(consumer: str, type: str | EventType) -> None:
     """Warn instead of raising, because an asterisk is valid in an event type."""
-    if isinstance(type, str) and "*" in type:
+    if isinstance(type, str) and "*" in type and type != CATCH_ALL:
         _log.warning(
             "consumer %s: %r is not a pattern and matches only events of exactly that type. Name each type, or "
-            'register a handler for "*", which receives all other types',
+            'handle or ignore "*", which stands for all other types',
             consumer, type, extra={"action": "type_pattern"},
         )  # fmt: skip
 

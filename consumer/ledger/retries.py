@@ -422,6 +422,7 @@ class Retries(ConsumerQueries):
         limit: int,
         digests: Iterable[str] = (),
         bound: Sequence[tuple[str, str]] = (),
+        topics: Sequence[str] | None = None,
     ) -> int:
         """Make up to `limit` events due that were parked for a handler. Scans message_failures_type.
 
@@ -429,7 +430,9 @@ class Retries(ConsumerQueries):
             types: Only these types. None means all.
             digests: The worker's payload types. An event that one of them has rejected waits for `_RECHECK_SECONDS`.
             bound: Pairs of a topic and a type, in addition to `types`.
+            topics: Only these topics. None means all.
         """
+        of_topics = "" if topics is None else "AND topic = ANY (%(topics)s::text[])"
         of_types = ""
         if types is not None:
             of_types = """
@@ -439,14 +442,15 @@ class Retries(ConsumerQueries):
         statement = f"""
             UPDATE {{message_failures}} SET next_attempt_at = now(), due_set_at = now() WHERE id = ANY (ARRAY(
                 SELECT id FROM {{message_failures}}
-                WHERE consumer = %(consumer)s AND reason = 'no_handler' {of_types} AND lease IS NULL
+                WHERE consumer = %(consumer)s AND reason = 'no_handler' {of_types} {of_topics} AND lease IS NULL
                     AND next_attempt_at > now()
                     AND ((causes && %(rejections)s::text[]) IS NOT TRUE
                         OR last_failed_at < now() - make_interval(secs => %(recheck)s))
                 LIMIT %(limit)s FOR UPDATE SKIP LOCKED))
-        """  # noqa: S608 - only a constant fragment is interpolated
+        """  # noqa: S608 - only constant fragments are interpolated
         parameters = {
             "consumer": self.consumer,
+            "topics": list(topics or ()),
             "types": list(types or ()),
             "bound_topics": [topic for topic, _ in bound],
             "bound_types": [type for _, type in bound],

@@ -33,7 +33,7 @@ def decode(delivery: Delivery, consumer: Consumer, limits: ProcessingLimits) -> 
         event = msgspec.structs.replace(event, attempt=item.leased_retry.attempts + 1)
     item.event = event
     item.handler = consumer.handler_table.find(event.topic, event.type)
-    order = item.handler.order if item.handler else consumer.handler_table.order(event.topic, event.type)
+    order = item.handler.order if item.handler else _order_without_handler(event, consumer)
     if event.key is not None:
         _set_scope(item, event, event.key, order, consumer)
 
@@ -58,9 +58,18 @@ def decode(delivery: Delivery, consumer: Consumer, limits: ProcessingLimits) -> 
             item.event = item.handler.typed(event)
         except PayloadMismatch as error:
             return _invalid(item, "payload", str(error))
-    elif consumer.handler_table.ignores(event.topic, event.type) and not item.leased_retry and not item.entity:
+    elif not item.leased_retry and not consumer.handler_table.leaves_ledger_row(event.topic, event.type):
         item.outcome = IGNORED  # needs no transaction
     return item
+
+
+def _order_without_handler(event: Envelope, consumer: Consumer) -> Order:
+    """``ignore("*")`` also covers types that take no version. Their events are no steps, and are not invalid."""
+    table = consumer.handler_table
+    is_numbered = event.key is not None and (event.version or 0) >= 1
+    if not is_numbered and table.ignores_as_other(event.topic, event.type):
+        return Order.ANY
+    return table.order(event.topic, event.type)
 
 
 def _set_scope(item: Item, event: Envelope, key: str, order: Order, consumer: Consumer) -> None:

@@ -10,6 +10,7 @@ from dataclasses import replace
 from typing import Any, Self, cast
 
 from consumer.handlers import Consumer
+from consumer.handlers.subscriptions import check_subscriptions
 from consumer.handlers.validation import check_version_scopes
 from consumer.ledger import Ledger, OrderingKey
 from consumer.ledger.retries import POSTPONED
@@ -50,10 +51,11 @@ class Rehearsal:
             default, handlers receive None.
 
     Raises:
-        SettingsError: Several types have `Order.LATEST`, and a handler does not state ``across_types``.
+        SettingsError: A worker would refuse the consumer, for example because it has no topics.
     """
 
     def __init__(self, consumer: Consumer, session: Callable[[], Any] | None = None) -> None:
+        check_subscriptions(consumer)
         check_version_scopes(consumer.name, consumer.handler_table)
         install_listeners(consumer)
         self._consumer = consumer

@@ -17,6 +17,7 @@ from contextlib import suppress
 import sqlalchemy
 
 from consumer.handlers import Consumer
+from consumer.handlers.subscriptions import check_subscriptions
 from consumer.handlers.validation import check_version_scopes
 from consumer.ledger import Ledger
 from consumer.processing.aio.event_loop import HandlerLoop, selected_loop
@@ -80,7 +81,9 @@ class Worker:
         state: WorkerState | None = None,
         crash_records: Sequence[CrashRecord] = (),
     ) -> None:
+        check_subscriptions(consumer)
         check_version_scopes(consumer.name, consumer.handler_table)
+        consumer.has_started = True
         self._process_id = os.getpid()
         self._consumer = consumer
         self._settings = settings

@@ -238,7 +238,7 @@ class ConsumerStatus:
         is_local: Whether its failures, gaps and operator's pause come from its tables, and not from its last report.
         schedules: Its periodic jobs. Empty unless `is_local`.
         is_name_shared: Workers on different databases read different topics under its name.
-        handled_types, ignored_types: The types that its last report lists. ``*`` handles every type that is not
+        handled_types, ignored_types: The types that its last report lists. ``*`` stands for every type that is not
             listed. None if there is no report, or the stored report has no such lists.
         copies: Its kept copies, from its tables if they are readable.
         paused_topics: The copied topics that a limit has paused separately, each with a value as for `paused`.
@@ -276,6 +276,11 @@ class ConsumerStatus:
         copied = [copy.type for copy in self.copies if copy.topic == topic]
         received = {f"{type}.{change}" for type in copied for change in ("saved", "deleted")}
         return frozenset(self.ignored_types or ()) - received
+
+    def ignores(self, topic: str, type: str) -> bool:
+        """Return whether it ignores a type in a topic, by name or with ``*``."""
+        ignored = self.ignored_in(topic)
+        return type in ignored or ("*" in ignored and type not in (self.handled_types or ()))
 
     def has_left(self, topic: str) -> bool:
         """Return whether its last report omits a topic. Its tables cannot tell, because they keep earlier topics."""

@@ -140,7 +140,11 @@ class RetryPoller:
         table = self._consumer.handler_table
         types = None if self._consumer.has_catch_all else table.unbound_types()
         digests = table.payload_digests().values()
-        if self._gateway.query(self._ledger.retries.wake_types, types, _WAKE_LIMIT, digests, table.bound_types()):
+        wake = self._ledger.retries.wake_types
+        woken = self._gateway.query(wake, types, _WAKE_LIMIT, digests, table.bound_types())
+        if table.ignores_others:
+            woken += self._gateway.query(wake, None, _WAKE_LIMIT, digests, (), table.topics)
+        if woken:
             self._timer.trigger()  # before a worker that cannot handle them parks them again
 
     def _sweep(self) -> bool:

@@ -56,7 +56,7 @@ def reported_outcome(
         state=failure.state if failure else _unlisted_state(facts, outcomes, report_seconds, stream, batch),
         cause=failure.cause if failure else None,
         report_seconds=report_seconds if is_stopped or not report.is_current else None,
-        is_ignored=event.type in report.ignored_in(event.topic),
+        is_ignored=report.ignores(event.topic, event.type),
         is_key_reused=event.key in reused_keys,
     )
 

@@ -52,7 +52,7 @@ def test_jobs() -> None:
 def test_patterns_are_literal_and_cause_a_warning(caplog: pytest.LogCaptureFixture) -> None:
     app = Consumer("bank", topics=["bank"])
     app.on("order.*")(lambda event, session: None)
-    app.ignore("*")
+    app.ignore("*.paid")
     assert [record.__dict__["action"] for record in caplog.records] == ["type_pattern"] * 2
     events = [Event(topic="bank", type=kind, payload=1) for kind in ("order.*", "order.paid")]
     result = Rehearsal(app).deliver(*events, strict=False)

@@ -24,6 +24,12 @@ CASES = {
     "named outbox": (outcomes(outbox="eu", stream=f"{TOPIC}:outbox=eu"), "finished", FINISHED),
     "another history of the outbox": (outcomes(label="lost"), "after", NOT_YET),
     "ignored type": (outcomes(ignored_types=["saved"]), "finished", f"{FINISHED}, which ignores this type"),
+    "other types are ignored": (outcomes(ignored_types=["*"]), "finished", f"{FINISHED}, which ignores this type"),
+    "handled, and other types are ignored": (
+        outcomes(handled_types=["saved"], ignored_types=["*"]),
+        "finished",
+        FINISHED,
+    ),
     "another type is ignored": (outcomes(ignored_types=["viewed"]), "finished", FINISHED),
     "waiting": (outcomes(failed="waiting"), "waiting", "waiting in store (KeyError)"),
     "dead": (outcomes(failed="dead"), "dead", "dead-lettered by store (KeyError)"),
