@@ -13,6 +13,7 @@
 * `retry_later`: `RetryLater`.
 * `dead_callback`: the `on_dead` callback and its argument.
 * `validation`: checks of names and options.
+* `subscriptions`: checks that a consumer reads the topics of its handlers.
 * `celery_names`: the remedies for Celery's methods and options.
 * `signatures`: validation of handler signatures and annotations.
 * `parameter_order`: detection of parameters in the wrong order.

@@ -24,6 +24,8 @@ def log_handlers(consumers: Sequence[Consumer]) -> None:
         types = sorted(consumer.handler_table.handlers.keys() - {CATCH_ALL})
         if consumer.has_catch_all:
             types.append("every other type" if consumer.types != [CATCH_ALL] else "every type")
+        if types and consumer.handler_table.ignores_others:
+            types.append("but ignores every other type")
         if types:
             message = "consumer %s reads %s, and handles %s"
             _log.info(message, consumer.name, sources, ", ".join(types), extra={"action": "consumer_handlers"})

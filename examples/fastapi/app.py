@@ -19,7 +19,7 @@ url = make_url(os.environ.get("DATABASE_URL", "postgresql:///shop"))
 engine = create_async_engine(url.set(drivername="postgresql+psycopg"))
 SessionLocal = async_sessionmaker(engine, class_=AsyncSession, expire_on_commit=False)
 
-loyalty = Consumer("loyalty", topics=["orders"], database=SessionLocal)
+loyalty = Consumer("loyalty", database=SessionLocal)
 
 
 @loyalty.on(PLACED)

@@ -29,7 +29,7 @@ def create_tables() -> None:
     db.create_all()
 
 
-loyalty = Consumer("loyalty", topics=["orders"], database=db)
+loyalty = Consumer("loyalty", database=db)
 
 
 @loyalty.on(PLACED)

@@ -6,7 +6,7 @@ import json
 import re
 import sys
 from collections.abc import Callable, Iterator
-from contextlib import ExitStack
+from contextlib import ExitStack, nullcontext
 from datetime import UTC, datetime, timedelta
 from decimal import Decimal
 from types import ModuleType, SimpleNamespace
@@ -35,6 +35,7 @@ TABLES = """
     CREATE TABLE customers (id text PRIMARY KEY, city text);
     CREATE TABLE history (id text, what text);
     CREATE TABLE lines (event_id uuid, wallet text);
+    CREATE TABLE refunds (order_id text PRIMARY KEY);
     CREATE TABLE rates (currency text, rate numeric)
 """
 APPLIED, DEAD, RETRY, PARKED = Outcome.APPLIED, Outcome.DEAD, Outcome.RETRY, Outcome.PARKED
@@ -140,6 +141,25 @@ def test_commit_of_the_service_function_is_undone_by_a_failure(open_shop: Callab
     assert shop.processor.process(events) == [APPLIED, RETRY]
     assert shop.all("SELECT error_class FROM message_failures") == [("ValueError",)]
     assert shop.all("SELECT id FROM customers") == [("kept",)]
+
+
+@pytest.mark.parametrize(("is_separate", "calls"), [(True, 1), (False, 2)])
+def test_marker_prevents_a_second_call_only_in_a_separate_transaction(open_shop, is_separate, calls):
+    shop = open_shop("how-to/handlers.md", "crm")
+    if not is_separate:
+        shop.module.separate_transaction = nullcontext
+    sent = []
+
+    @shop.module.crm.on("order.returned")
+    def fail_once_after_the_call(event: Envelope) -> None:
+        shop.module.refund_once(event.key, sent.append)
+        if event.attempt == 1:
+            raise ValueError
+
+    assert shop.processor.process([shop.event("order.returned", {})]) == [RETRY]
+    shop.connection.execute("UPDATE message_failures SET next_attempt_at = now()")
+    assert shop.processor.process(shop.processor.gateway.lease(60, 10)[0]) == [APPLIED]
+    assert sent == ["w1"] * calls
 
 
 def test_separate_writes_survive_a_failure(open_shop: Callable[[str, str], Shop]) -> None:

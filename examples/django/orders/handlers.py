@@ -6,7 +6,7 @@ from consumer import Consumer, Envelope
 from examples.django.orders.events import PLACED, OrderPlaced
 from examples.django.orders.services import add_to_total
 
-totals = Consumer("totals", topics=["orders"], database="default")
+totals = Consumer("totals", database="default")
 
 
 @totals.on(PLACED)

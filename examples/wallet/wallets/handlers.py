@@ -23,7 +23,7 @@ from examples.wallet.wallets.models import Address, Wallet
 engine = create_engine(database_url())
 SessionLocal = sessionmaker(engine)
 
-wallet = Consumer("wallet", topics=["payments", "customers"], database=SessionLocal)
+wallet = Consumer("wallet", database=SessionLocal)
 
 
 @wallet.on(PAYMENT_RECEIVED, order=Order.ANY)  # a delta: apply each event once, in any order

@@ -127,6 +127,14 @@ def test_each_type_lists_its_consumers():
     }
 
 
+def test_wildcard_ignores_every_type_that_its_consumer_does_not_handle():
+    assert types(orders(reported("mailer", ["paid"], ["*"]), reported("store", ["placed"]))) == {
+        "paid": ("mailer", "-"),
+        "placed": ("store", "mailer"),
+        "any other type": ("no consumer", "mailer"),
+    }
+
+
 def test_catch_all_handles_every_type_that_its_consumer_does_not_name():
     assert types(orders(reported("audit", ["*", "paid"], ["viewed"]), reported("store", ["placed"]))) == {
         "paid": ("audit", "-"),

@@ -51,7 +51,7 @@ def test_topics_given_as_a_string_are_rejected() -> None:
         Consumer("wallet", topics="payments")
 
 
-def test_a_consumer_without_topics_is_refused() -> None:
+def test_an_empty_list_of_topics_is_refused() -> None:
     with pytest.raises(SettingsError, match="at least one topic"):
         Consumer("wallet", topics=[])
 
