@@ -47,7 +47,6 @@ class Consumer(Definition):
             read when a worker starts. By default, the consumer has an engine of its own, from ``DATABASE_URL``.
 
     Attributes:
-        topics: The names of the topics that it reads. Queues appear with their prefix (``queue/mail``).
         dead_callback: The callback registered with `on_dead`, if any.
         schedules: The schedules registered with `periodic`.
 

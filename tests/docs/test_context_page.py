@@ -18,7 +18,7 @@ import pytest
 from psycopg.conninfo import conninfo_to_dict
 from sqlalchemy import Engine, text
 
-from outbox import Event, context, record
+from outbox import Event, EventType, context, record
 from outbox.embedded.system import random_free_port
 from tests.support.snippets import ROOT, blocks, shown
 from tests.support.terminal import run, terminal, wait_for_startup
@@ -45,7 +45,7 @@ def test_example_passes_its_values_to_the_task_and_the_wrapper(
     shop = runpy.run_path(str(file), run_name="__main__")
     settings = []
 
-    @shop["billing"].on("probe")
+    @shop["billing"].on(EventType("orders", "probe", dict))
     def read_setting(event, session):
         settings.append(session.scalar(text("SELECT current_setting('app.tenant')")))
 
@@ -92,7 +92,7 @@ import os
 import psycopg
 
 from consumer import Consumer
-from outbox import Event, context, record
+from outbox import Event, EventType, context, record
 
 probe = Consumer("probe", topics=["orders", "followups"])
 probe_tasks = Consumer("probetasks", queues=["probes"])
