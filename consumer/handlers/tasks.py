@@ -33,8 +33,10 @@ class TaskOwner(Protocol):
     """What a task reads from its `consumer.Consumer`."""
 
     name: str
-    topics: tuple[str, ...]
     database: object
+
+    @property
+    def topics(self) -> tuple[str, ...]: ...
 
 
 class EagerMode(Protocol):
