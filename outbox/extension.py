@@ -17,6 +17,7 @@ from typing import Any, Protocol
 from psycopg import Connection
 
 from outbox.envelope.context import CONTEXT_HEADER
+from outbox.envelope.event_filter import EventFilter
 from outbox.envelope.event_type import EventType
 from outbox.envelope.scope import names_scope
 from outbox.errors import SettingsError
@@ -191,8 +192,10 @@ class ConsumerExtension(Protocol):
     ) -> EventRecords | None:
         """Return the events' rows for `consumers` and the schema's own consumers, from one snapshot. Uses indexes."""
 
-    def failed_events(self, connection: Connection[Any], schema: str, key: str, limit: int) -> list[uuid.UUID] | None:
-        """Return up to `limit` events of a key that are waiting or were dead-lettered. Uses indexes."""
+    def failed_events(
+        self, connection: Connection[Any], schema: str, wanted: EventFilter, limit: int
+    ) -> list[uuid.UUID] | None:
+        """Return up to `limit` wanted events that are waiting or were dead-lettered. Only a key has indexes."""
 
     def count_dead_letters(self, connection: Connection[Any], schema: str) -> dict[tuple[str, str], int] | None:
         """Count dead letters by stream and consumer. Scans the table."""

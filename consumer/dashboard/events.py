@@ -1,4 +1,4 @@
-"""The search page: the trace of one event, the history of a key, or the tasks with a name."""
+"""The search page: the trace of one event, the history of a key or context value, or the tasks with a name."""
 
 from __future__ import annotations
 
@@ -12,21 +12,26 @@ from flask.typing import ResponseReturnValue
 from consumer.dashboard.database import ConsumerDatabases
 from consumer.dashboard.formatting import position
 from consumer.dashboard.jobs import find_tasks
+from consumer.dashboard.search import context_filter, exact_context
 from consumer.dashboard.sources import Sources, StatusCache
 from outbox.diagnostics.models import Status
-from outbox.diagnostics.trace import KeyTrace
+from outbox.diagnostics.trace import EventHistory
 from outbox.envelope import is_queue
+from outbox.envelope.context import parse_context_option
+from outbox.envelope.event_filter import EventFilter
+from outbox.errors import SettingsError
 from outbox.transport import queue_of
 
-#: Time limits for scanning the outbox, which has no index on IDs or keys: at first, and on request.
+#: Time limits for scanning the outbox, which has no index on IDs, keys or context values: at first, and on request.
 _QUICK_SECONDS: Final = 0.25
 _LONG_SECONDS: Final = 10.0
 
 
 def register_event_page(app: Flask, sources: Sources, cache: StatusCache, databases: ConsumerDatabases) -> None:
-    """Add ``/event``. Its parameter ``id`` is an event ID, a key or a task's name, and ``key`` is always a key.
+    """Add ``/event``. Its parameter ``id`` is an event ID, a key, a context value or a task's name.
 
-    ``before`` is the outbox position below which the search starts, and ``older`` allows it more time.
+    ``key`` is always a key, and ``context`` always a context value. ``before`` is the outbox position below which the
+    search starts, and ``older`` allows it more time.
     """
 
     def current_status() -> Status | None:
@@ -36,7 +41,8 @@ def register_event_page(app: Flask, sources: Sources, cache: StatusCache, databa
     @app.get("/event")
     def event() -> ResponseReturnValue:
         key = request.args.get("key")
-        query = key or request.args.get("id", "").strip()
+        context = request.args.get("context")
+        query = key or context or request.args.get("id", "").strip()
         if "\0" in query:
             abort(400, "An event ID or key cannot contain a NUL character.")
         cache.snapshot.get(0)  # refreshes during the search
@@ -46,22 +52,43 @@ def register_event_page(app: Flask, sources: Sources, cache: StatusCache, databa
             "databases": partial(databases.query_all, allow_elsewhere=True),  # their reports give the outcomes
             "cached_status": current_status,
         }
-        event_id = None if key else _parse_id(query)
+        event_id = None if key or context else _parse_id(query)
         trace = sources.trace(event_id, payload="payload" in request.args, **options) if event_id else None
-        found = sources.trace_key(query, **options) if query and not (trace and trace.known) else KeyTrace()
+        found = EventHistory()
+        if query and not (trace and trace.known) and (key or not context):
+            found = sources.trace_history(EventFilter(key=query), **options)
         if key or found.traces or found.versions:
-            return render_template("key.html", key=query, found=found)
+            return render_template("history.html", search={"key": query}, found=found)
+        searches = {"key": found}
+        # A key can look like a context value, as order:9 does, so the key comes first.
+        if value := _parse_context(query):
+            by_context = sources.trace_history(EventFilter(context=(value,)), **options)
+            if context or by_context.traces:
+                return render_template("history.html", search={"context": context_filter(*value)}, found=by_context)
+            searches["context"] = by_context
+        elif context:
+            abort(400, "A context value must be NAME=VALUE, such as correlationid=req-7.")
         if trace:
             return render_template("event.html", trace=trace, query=query, searched=trace.searched and found.searched)
         status = current_status() if query else None
         tasks, errors = find_tasks(databases, _queue_sizes(status), query) if status else ([], [])
-        return render_template("search.html", query=query, found=found, tasks=tasks, errors=errors)
+        errors = list(
+            dict.fromkeys([*(error for each in searches.values() for error in each.database_errors), *errors])
+        )
+        return render_template("search.html", query=query, searches=searches, tasks=tasks, errors=errors)
 
 
 def _queue_sizes(status: Status) -> dict[str, int]:
     """Count the jobs in Redis by queue. A queue that a consumer reads may have only jobs in PostgreSQL."""
     read = {queue_of(topic): 0 for consumer in status.consumers for topic in consumer.topics if is_queue(topic)}
     return read | {each.queue: sum(each.counts.values()) for each in status.queues or ()}
+
+
+def _parse_context(text: str) -> tuple[str, str] | None:
+    try:
+        return parse_context_option(exact_context(text))
+    except SettingsError:
+        return None
 
 
 def _parse_id(text: str) -> uuid.UUID | None:

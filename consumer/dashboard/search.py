@@ -45,7 +45,7 @@ def select(
         since=_iso_time(search.get("since")),
         until=_iso_time(search.get("until")),
         error=search.get("error"),
-        context=[_exact_context(search["context"])] if "context" in search else None,
+        context=[exact_context(search["context"])] if "context" in search else None,
     )
     check_selection(selection)
     return replace(selection, place=search.get("place") or selection.place)
@@ -74,7 +74,7 @@ def context_filter(name: str, value: str) -> str:
     return f'{name}="{value}"' if is_ambiguous else f"{name}={value}"
 
 
-def _exact_context(text: str) -> str:
+def exact_context(text: str) -> str:
     """Convert ``Tenant: "acme"`` to ``tenant=acme``. Names are lowercase. Quotes preserve a value's outer spaces."""
     parts = _CONTEXT.fullmatch(text)
     if parts is None:

@@ -11,7 +11,7 @@ from consumer.dashboard import summary
 from consumer.dashboard.cache import CachedQuery, History
 from outbox import doctor
 from outbox.diagnostics import rates
-from outbox.diagnostics.trace import KeyTrace, Trace, trace, trace_key
+from outbox.diagnostics.trace import EventHistory, Trace, trace, trace_history
 from outbox.doctor.consumer_database import examine_consumer_database
 from outbox.settings import DashboardSettings
 from outbox.transport.redis.connect import connect
@@ -26,7 +26,7 @@ class Sources:
     workers: Callable[[], list[WorkerReport]]
     findings: Callable[[], list[doctor.Finding]]
     trace: Callable[..., Trace]
-    trace_key: Callable[..., KeyTrace]
+    trace_history: Callable[..., EventHistory]
 
     @classmethod
     def from_settings(cls, settings: DashboardSettings, consumer_schema: str) -> Sources:
@@ -36,7 +36,7 @@ class Sources:
             partial(_read_workers, settings),
             partial(_examine, settings, consumer_schema),
             partial(trace, settings, consumer_schema=consumer_schema),
-            partial(trace_key, settings, consumer_schema=consumer_schema),
+            partial(trace_history, settings, consumer_schema=consumer_schema),
         )
 
 

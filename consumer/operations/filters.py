@@ -8,7 +8,7 @@ from collections.abc import Sequence
 from datetime import UTC, datetime, timedelta
 
 from consumer.ledger import Connection, Operations, Selection
-from consumer.ledger.operator.stored_context import can_be_context
+from outbox.envelope.context import parse_context_option
 from outbox.errors import SettingsError
 
 _AGO = re.compile(r"(\d{1,9}(?:\.\d{1,6})?)\s?(s|min|m|h|d)", re.ASCII)
@@ -71,12 +71,10 @@ def parse_selection(
 
 
 def _parse_context(text: str) -> tuple[str, str]:
-    name, separator, value = text.partition("=")
-    if not separator or not can_be_context(name, value):
-        raise InvalidFilter(
-            f"--context: must be NAME=VALUE with a valid context name and value, such as tenant=acme; got {text!r}"
-        )
-    return name, value
+    try:
+        return parse_context_option(text)
+    except SettingsError as error:
+        raise InvalidFilter(str(error)) from None
 
 
 def _parse_time(option: str, text: str | None, now: datetime) -> datetime | None:

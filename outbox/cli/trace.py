@@ -5,145 +5,213 @@ from __future__ import annotations
 import base64
 import json
 import uuid
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator, Sequence
 from contextlib import suppress
-from dataclasses import asdict
+from dataclasses import asdict, fields
 from datetime import UTC, datetime
-from typing import TYPE_CHECKING, Annotated, Any
+from typing import TYPE_CHECKING, Annotated, Any, NoReturn
 
 import typer
 
 from outbox.cli import completion
 from outbox.cli.commands import Json, WrongCommandLine, report_elapsed
 from outbox.cli.options import Schema, consumer_schema_name, relay_settings
+from outbox.errors import SettingsError
+from outbox.text.exceptions import storable
 from outbox.text.formatting import plain
 
 if TYPE_CHECKING:
-    from outbox.diagnostics.trace import KeyTrace, Newest, Trace
+    from outbox.diagnostics.trace import EventHistory, Trace
+    from outbox.envelope.event_filter import EventFilter
+    from outbox.extension import KeyVersion
+
+_NOT_FOUND = 3
 
 
 def trace(
     id: Annotated[
-        str | None, typer.Argument(metavar="[ID]", help="The ID of the recorded event, or a key that is a UUID.")
+        str | None, typer.Argument(metavar="[ID]", help="The ID of the recorded event, or else a key.")
     ] = None,
     topic: Annotated[
-        str | None, typer.Option(help="List the newest events of this topic.", autocompletion=completion.topics)
+        str | None, typer.Option(help="Show the newest events of this topic.", autocompletion=completion.topics)
     ] = None,
-    key: Annotated[str | None, typer.Option(help="List the newest events of this key.")] = None,
-    payload: Annotated[bool, typer.Option("--payload", help="Also print the payload.")] = False,
+    key: Annotated[str | None, typer.Option(help="Show the newest events of this key.")] = None,
+    context: Annotated[
+        list[str] | None,
+        typer.Option(metavar="NAME=VALUE", help="Show the newest events with this context value. Repeatable."),
+    ] = None,
+    payload: Annotated[bool, typer.Option("--payload", help="With an event's ID, also print its payload.")] = False,
     seconds: Annotated[
         float,
         typer.Option(
-            "--seconds", min=0, help="Time limit for searching the outbox, which has no index on IDs or keys."
+            "--seconds",
+            min=0,
+            help="Time limit for each search. The outbox has no index on IDs, keys or context values.",
         ),
     ] = 10.0,
     as_json: Json = False,
     schema: Schema = None,
 ) -> None:
-    """Trace an event through the outbox, the stream or queue, and the consumers. Read-only.
+    """Trace events through the outbox, the stream or queue, and the consumers. Read-only.
 
-    Shows the next step or the problem. To find an ID, use --topic or --key, which list the newest 20 matching events.
-    For a consumer with another database, it shows the outcome that its workers report. On a consumer's database, it
-    shows that consumer's outcome, and --key shows the key's versions and failures.
+    With an event's ID, shows each of its steps, and the next step or the problem. With a key, --topic or --context,
+    shows the newest 20 matching events and each one's outcome in each consumer. A key or context value also finds
+    waiting delayed events, and other outboxes' events that have failed in this database. For a consumer with another
+    database, it shows the outcome that its workers report.
 
-    Exit code 0: the event was found; 3: it was not.
+    Exit code 0: an event was found; 3: none was.
 
     Example: outbox trace 0197c9a4-5b1e-7d1c-9f0a-3c1f2f0e8a11
 
     Example: outbox trace --topic orders --key 9
-    """
-    from outbox.diagnostics.trace import newest_events, trace_foreign_key
 
-    if (id is None) == (topic is None and key is None):
-        raise WrongCommandLine("specify either an event ID, or --topic, --key or both")
+    Example: outbox trace --context correlationid=req-7
+    """
+    from outbox.envelope.event_filter import EventFilter
+
+    if (id is None) == (topic is None and key is None and not context):
+        raise WrongCommandLine("specify either an event ID or key, or any of --topic, --key and --context")
+    for name, text in (("ID", id), ("--topic", topic), ("--key", key)):
+        if text and storable(text) != text:  # undecodable terminal input arrives as lone surrogates
+            raise WrongCommandLine(f"{name}: must be Unicode text without NUL")
     if id is not None:
-        _trace_id(id, schema, payload, seconds, as_json)
+        _trace_id_or_key(id, schema, payload, seconds, as_json)
         return
+    history = _search(EventFilter(topic, key, _parse_context(context or ())), schema, seconds)
+    if as_json:
+        _print_json([_listed_record(each) for each in history.traces])
+    else:
+        _print_lines(_history_lines(history))
+    _print_lines(_limit_lines(history), err=True)
+    if not history.traces and (as_json or not history.versions):
+        _exit_without_match()
+
+
+def _parse_context(options: Iterable[str]) -> tuple[tuple[str, str], ...]:
+    from outbox.envelope.context import parse_context_option
+
+    try:
+        return tuple(map(parse_context_option, options))
+    except SettingsError as error:
+        raise WrongCommandLine(str(error)) from None
+
+
+def _search(wanted: EventFilter, schema: str | None, seconds: float) -> EventHistory:
+    from outbox.diagnostics.trace import trace_history
+
     settings = relay_settings(schema)
     with report_elapsed("searching the outbox"):
-        found = newest_events(settings, topic, key, search_seconds=seconds, consumer_schema=consumer_schema_name())
-    foreign = []
-    if key is not None and not as_json:
-        history = trace_foreign_key(settings, key, consumer_schema_name(), [event.id for event in found.events])
-        foreign = list(_foreign_lines(history, topic))
-        if not (foreign or found.has_outbox):
-            typer.echo("no consumer of this database has a version or a failure of this key", err=True)
-    if found.events or not foreign:
-        _list_events(found, as_json)
-    for line in foreign:
-        typer.echo(plain(line))
+        return trace_history(settings, wanted, consumer_schema_name(), search_seconds=seconds)
 
 
-def _foreign_lines(history: KeyTrace, topic: str | None) -> Iterator[str]:
-    """Describe a key's versions and failures in the topics of other outboxes."""
-    typed = {(each.consumer, each.topic, each.version) for each in history.versions if each.type}
-    for each in history.versions:
-        if not each.type and (each.consumer, each.topic, each.version) in typed:
-            continue  # the line of the event's type says the same
-        if topic in (None, each.topic):
-            scope = f"{each.topic} {each.type}" if each.type else each.topic
-            source = f", from event {each.event_id}" if each.event_id else ""
-            yield f"{each.consumer} has applied version {each.version} of {scope}{source}"
-    for found in history.traces:
-        # The topic of a requeued or discarded event is not known here.
-        if found.subject is None or topic in (None, found.subject.topic):
-            yield from _trace_lines(found)
-
-
-def _trace_id(text: str, schema: str | None, payload: bool, seconds: float, as_json: bool) -> None:
-    """Trace an event. If none has this ID, list the events that have its text as their key."""
-    from outbox.diagnostics.trace import Newest, newest_events
+def _trace_id(text: str, schema: str | None, payload: bool, seconds: float) -> Trace | None:
+    """Return None if the text cannot be an ID."""
     from outbox.diagnostics.trace import trace as trace_event
 
     try:
         event_id = uuid.UUID(text)
     except ValueError:
-        raise WrongCommandLine(f"{text!r} is not a valid UUID; to search for a key, use --key") from None
+        return None
     settings = relay_settings(schema)
     with report_elapsed("searching the outbox"):
-        found = trace_event(settings, event_id, consumer_schema_name(), payload=payload, search_seconds=seconds)
-        by_key = Newest()
-        if found.has_outbox and not found.known:
-            by_key = newest_events(settings, None, text, search_seconds=seconds)
+        return trace_event(settings, event_id, consumer_schema_name(), payload=payload, search_seconds=seconds)
+
+
+def _trace_id_or_key(text: str, schema: str | None, payload: bool, seconds: float, as_json: bool) -> None:
+    """Trace the event with this ID. If there is none, or its ID is also its key, trace the events of that key."""
+    from outbox.diagnostics.trace import EventHistory
+    from outbox.envelope.event_filter import EventFilter
+
+    found = _trace_id(text, schema, payload, seconds)
+    is_event = found is not None and found.known
+    history = EventHistory()
+    if not is_event or (found and found.subject and found.subject.key == text):
+        history = _search(EventFilter(key=text), schema, seconds)
+    is_key = bool(history.traces or history.versions)
     if as_json:
-        record = _trace_record(found) | {"key_events": [asdict(event) for event in by_key.events]}
-        typer.echo(json.dumps(record, indent=2, default=str))
-    elif by_key.events:
-        typer.echo("no event was found with this ID; these events have it as their key:", err=True)
-        _list_events(by_key, as_json)
+        record = _trace_record(found) if found else {"known": False}
+        _print_json(record | {"key_events": [_listed_record(each) for each in history.traces]})
     else:
-        typer.echo("\n".join(map(plain, _trace_lines(found))))
-    if not (found.known or by_key.events):
-        raise typer.Exit(3)
+        if found and (is_event or not is_key):
+            _print_lines(_trace_lines(found))
+        if found and is_key:
+            typer.echo("these events have this UUID as their key:", err=True)
+        _print_lines(_history_lines(history))
+    _print_lines(_limit_lines(history), err=True)
+    if not (is_event or history.traces) and (as_json or not history.versions):
+        _exit_without_match()
 
 
-def _list_events(found: Newest, as_json: bool) -> None:
+def _exit_without_match() -> NoReturn:
+    typer.echo("no matching event was found", err=True)
+    raise typer.Exit(_NOT_FOUND)
+
+
+def _print_json(value: object) -> None:
+    typer.echo(json.dumps(value, indent=2, default=str))
+
+
+def _print_lines(lines: Iterable[str], err: bool = False) -> None:
+    for line in lines:
+        typer.echo(plain(line), err=err)
+
+
+def _history_lines(history: EventHistory) -> Iterator[str]:
     from outbox.cli.status_text import table_lines
 
-    if as_json:
-        typer.echo(json.dumps([asdict(event) for event in found.events], indent=2, default=str))
-    elif found.events:
-        rows = [
-            (
-                _format_time(event.recorded_at),
-                f"{plain(event.topic)} {plain(event.type)}",
-                f"key {plain(event.key)}",
-                f"version {'-' if event.version is None else event.version}",
-                str(event.id),
-            )
-            for event in found.events
-        ]
-        typer.echo("\n".join(table_lines(rows)))
-    if not found.searched:
-        typer.echo("the search timed out; increase --seconds to search older events", err=True)
-    elif found.next_before:
-        typer.echo("older events also match; `outbox dashboard` shows the whole history of a key", err=True)
-    if not found.has_outbox:
-        typer.echo("this database has no outbox; only the producer can list the events of a topic or key", err=True)
-        raise typer.Exit(3)
-    if not found.events:
-        typer.echo("no matching event was found in the outbox", err=True)
-        raise typer.Exit(3)
+    headings = table_lines([_heading(each) for each in history.traces])
+    for heading, found in zip(headings, history.traces, strict=True):
+        yield heading
+        for step in found.outcomes:
+            yield f"  {_MARKS[step.state]} {step.text}"
+            if step.do:
+                yield f"      -> {step.do}"
+    yield from _version_lines(history.versions)
+
+
+def _heading(found: Trace) -> tuple[str, ...]:
+    record = _listed_record(found)
+    return (
+        _format_time(record["recorded_at"]) or "-",
+        f"{plain(record['topic'])} {plain(record['type'])}",
+        f"key {plain(record['key'])}",
+        f"version {'-' if record['version'] is None else record['version']}",
+        str(found.id),
+    )
+
+
+def _version_lines(versions: Sequence[KeyVersion]) -> Iterator[str]:
+    typed = {(each.consumer, each.topic, each.version) for each in versions if each.type}
+    for each in versions:
+        if not each.type and (each.consumer, each.topic, each.version) in typed:
+            continue  # the line of the event's type says the same
+        scope = f"{each.topic} {each.type}" if each.type else each.topic
+        source = f", from event {each.event_id}" if each.event_id else ""
+        yield f"{each.consumer} has applied version {each.version} of {scope}{source}"
+
+
+def _limit_lines(history: EventHistory) -> Iterator[str]:
+    """Say what the search has left out."""
+    if not history.has_outbox:
+        yield "this database has no outbox, so only versions and failures are shown; the producer can list all events"
+    if not history.searched:
+        since = f" at {_format_time(history.searched_since)}" if history.searched_since else ""
+        yield f"the search timed out{since}; increase --seconds to search older events"
+    elif history.next_before:
+        yield "older events also match; `outbox dashboard` shows the whole history of a key or context value"
+    for subject in history.timed_out:
+        yield f"the search of {subject} timed out; increase --seconds"
+    if history.has_more_failures:
+        yield "more failed events may match; see `consumer dead list` and `consumer waiting`"
+    yield from history.database_errors
+
+
+def _listed_record(found: Trace) -> dict[str, Any]:
+    """Return an event's outcomes and the fields of its outbox row. Without a row, the unknown fields are None."""
+    from outbox.store import OutboxRow
+
+    record = {field.name: getattr(found.subject, field.name, None) for field in fields(OutboxRow)}
+    return record | {"id": found.id, "outcomes": [asdict(step) for step in found.outcomes]}
 
 
 def _trace_record(found: Trace) -> dict[str, Any]:

@@ -280,6 +280,7 @@ class DeliveryFacts:
     job: JobState | None = None
     entry: str | None = None
     standings: Sequence[DeliveryState] = ()
+    stream_searched: bool = True
 
 
 @dataclass(frozen=True, slots=True)

@@ -1,9 +1,9 @@
-"""Trace an event, or a key's events, through the outbox, stream or queue, groups and consumer tables."""
+"""Trace an event, or the events that match a filter, through the outbox, Redis and the consumer tables."""
 
 from __future__ import annotations
 
 import uuid
-from collections.abc import Callable, Collection
+from collections.abc import Callable
 from dataclasses import dataclass, field, replace
 from datetime import datetime
 
@@ -16,6 +16,7 @@ from outbox.diagnostics.judge.trace_report import Trace
 from outbox.diagnostics.models import Status
 from outbox.diagnostics.monitoring import MONITORING_COUNT_LIMIT
 from outbox.diagnostics.read.events import (
+    Failures,
     QueryDatabases,
     Search,
     read_deliveries,
@@ -23,15 +24,14 @@ from outbox.diagnostics.read.events import (
     read_outcomes,
     read_stored_events,
 )
-from outbox.diagnostics.read.foreign_streams import has_foreign_streams
-from outbox.diagnostics.read.search import MAX_LISTED, Newest, find_event, find_newest
+from outbox.diagnostics.read.search import MAX_LISTED, find_event, find_newest
 from outbox.diagnostics.read.site import read_facts
+from outbox.envelope.event_filter import EventFilter
 from outbox.extension import KeyVersion
 from outbox.settings import RelaySettings
 from outbox.store import OutboxRow
-from outbox.transport import topic_of
 
-__all__ = ["KeyTrace", "Newest", "Trace", "newest_events", "trace", "trace_foreign_key", "trace_key"]
+__all__ = ["EventHistory", "Trace", "trace", "trace_history"]
 
 #: Response timeouts.
 _REDIS_SECONDS, _DATABASE_SECONDS = 1.0, 10.0
@@ -73,8 +73,8 @@ def trace(
 
 
 @dataclass(frozen=True, slots=True)
-class KeyTrace:
-    """A page of a key's history.
+class EventHistory:
+    """A page of the events that match a filter.
 
     Attributes:
         traces: Up to `MAX_LISTED` events, newest first. The first page adds other events that failed, without
@@ -82,9 +82,9 @@ class KeyTrace:
         searched, next_before: See `Newest`.
         database_errors, versions, has_outbox: See `Trace`.
         searched_since: The time back to which the search has read the outbox.
-        has_more_failures: Whether the search for failed events reached its limit.
+        has_more_failures: Whether the search for failed events reached its limit on their number.
+        timed_out: The other searches that reached their time limit, as a phrase each.
         consumers: The current states of the consumers in `versions`.
-        foreign_topics: The topics of other outboxes that this database's consumers read.
     """
 
     traces: list[Trace] = field(default_factory=list)
@@ -94,64 +94,54 @@ class KeyTrace:
     next_before: int | None = None
     searched_since: datetime | None = None
     has_more_failures: bool = False
+    timed_out: list[str] = field(default_factory=list)
     has_outbox: bool = True
     consumers: list[ConsumerState] = field(default_factory=list)
-    foreign_topics: Collection[str] = ()
 
 
-def trace_key(
+def trace_history(
     settings: RelaySettings,
-    key: str,
+    wanted: EventFilter,
     consumer_schema: str = "public",
     *,
     before: int | None = None,
     search_seconds: float = 10.0,
     databases: QueryDatabases | None = None,
     cached_status: Callable[[], Status | None] = lambda: None,
-) -> KeyTrace:
-    """Trace a page of a key's events. Failed ones are found even if the outbox no longer has them. See `trace`."""
+) -> EventHistory:
+    """Trace a page of the wanted events. See `trace`.
+
+    A key or context value also finds the failed events that this outbox no longer has, or that another one recorded.
+    """
     with opened_site(settings, consumer_schema, _REDIS_SECONDS, _DATABASE_SECONDS) as site:
-        newest = find_newest(site, None, key, before, search_seconds)
+        newest = find_newest(site, wanted, before, search_seconds)
         events: dict[uuid.UUID, OutboxRow | None] = {event.id: event for event in newest.events}
         limit = len(events) + MAX_LISTED
-        failed, errors = read_failed_events(site, databases, key, limit) if before is None else ([], [])
-        events |= {event_id: None for event_id in failed if event_id not in events}
-        page = _trace_events(
-            site, Search(events, key, newest.next_before is None, settings), databases, cached_status()
-        )
+        failures = Failures()
+        if before is None and (wanted.key is not None or wanted.context):
+            failures = read_failed_events(site, databases, wanted, limit, search_seconds)
+        events |= {event_id: None for event_id in failures.ids if event_id not in events}
+        search = Search(events, wanted.key, newest.next_before is None, settings)
+        page = _trace_events(site, search, databases, cached_status())
         with site.timeout():
             searched_since = site.store.events.time_at(site.connection, newest.next_before or 0) if site.store else None
         return replace(
             page,
             traces=[each for each in page.traces if each.known],  # a failure may have been a leftover row
-            database_errors=list(dict.fromkeys(errors + page.database_errors)),
+            database_errors=list(dict.fromkeys([*failures.errors, *page.database_errors])),
+            versions=[each for each in page.versions if wanted.topic in (None, each.topic)],
             searched=newest.searched,
             next_before=newest.next_before,
             searched_since=searched_since,
-            has_more_failures=len(failed) >= limit,
-            has_outbox=newest.has_outbox,
+            has_more_failures=len(failures.ids) >= limit,
+            timed_out=[] if failures.searched else ["the consumers' failures"],
+            has_outbox=site.store is not None,
         )
 
 
-def trace_foreign_key(settings: RelaySettings, key: str, consumer_schema: str, own: Collection[uuid.UUID]) -> KeyTrace:
-    """Return a key's versions and failed events in other outboxes' topics. This does not search the outbox.
-
-    Args:
-        own: Events of the key that were found in this outbox.
-    """
-    with opened_site(settings, consumer_schema, _REDIS_SECONDS, _DATABASE_SECONDS) as site:
-        failed, _ = read_failed_events(site, None, key, len(own) + MAX_LISTED)
-        unlisted = [event_id for event_id in failed if event_id not in own]
-        if not unlisted and not has_foreign_streams(site):
-            return KeyTrace()
-        page = _trace_events(site, Search(dict.fromkeys(unlisted), key, False, settings), None)
-    versions = [each for each in page.versions if site.store is None or each.topic in page.foreign_topics]
-    return KeyTrace([each for each in page.traces if each.is_foreign], versions=versions)
-
-
 def _trace_events(
-    site: Site, search: Search, databases: QueryDatabases | None, cached_status: Status | None = None
-) -> KeyTrace:
+    site: Site, search: Search, databases: QueryDatabases | None, cached_status: Status | None
+) -> EventHistory:
     """Trace several events together, so that each consumer table and the status are read once."""
     stored, facts = read_stored_events(site, search, databases)
     status = cached_status or judge_status(read_facts(site, MONITORING_COUNT_LIMIT))
@@ -161,28 +151,9 @@ def _trace_events(
     has_failed = any(is_server_error(each.error) for each in deliveries.values())
     if any(each.unreadable for each in traces) and not has_failed and (reports := read_outcomes(site)):
         traces = [with_reported_outcomes(each, reports) for each in traces]
-    return KeyTrace(
+    return EventHistory(
         traces,
         database_errors=list(facts.database_errors),
         versions=list(facts.versions),
         consumers=[state for state in states if any(each.consumer == state.name for each in facts.versions)],
-        foreign_topics={topic_of(each.stream) for each in status.streams if each.is_foreign},
     )
-
-
-def newest_events(
-    settings: RelaySettings,
-    topic: str | None,
-    key: str | None,
-    *,
-    search_seconds: float = 10.0,
-    consumer_schema: str = "public",
-) -> Newest:
-    """Return the newest events of a topic, a key or both.
-
-    Raises:
-        SchemaError: The tables are missing or at an incompatible revision.
-        psycopg.Error: PostgreSQL is unavailable.
-    """
-    with opened_site(settings, consumer_schema, _REDIS_SECONDS, _DATABASE_SECONDS) as site:
-        return find_newest(site, topic, key, None, search_seconds)

@@ -29,6 +29,7 @@ Modules:
 
 - `events`: The `Event`, `Job` and `Envelope` types.
 - `event_type`: `EventType`, which checks a payload in the producer.
+- `event_filter`: The criteria of a search for events.
 - `context`: The values that `outbox.context` binds, and their form as headers.
 - `validation`: Limits and validation rules for event fields.
 - `payload`: Lossless JSON encoding and strict decoding of payloads, using `pydantic_json` for pydantic objects.

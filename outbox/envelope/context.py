@@ -249,6 +249,25 @@ def context_of(headers: Mapping[str, str]) -> dict[str, str]:
     return values
 
 
+def can_be_context(name: str, value: str) -> bool:
+    """Return whether a context can have this value."""
+    return context_of({name: value, CONTEXT_HEADER: name}) == {name: value}
+
+
+def parse_context_option(text: str) -> tuple[str, str]:
+    """Return the name and value of ``NAME=VALUE``.
+
+    Raises:
+        SettingsError: No context can have this value.
+    """
+    name, separator, value = text.partition("=")
+    if not separator or not can_be_context(name, value):
+        raise SettingsError(
+            f"--context: must be NAME=VALUE with a valid context name and value, such as tenant=acme; got {text!r}"
+        )
+    return name, value
+
+
 def with_context(event: _E) -> _E:
     """Return a copy of the event that carries the current context, or the event itself if nothing needs to be added.
 

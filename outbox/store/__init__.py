@@ -12,7 +12,7 @@
 * `recording_maintenance`: renewing their trigger functions, and noting their migrations.
 * `table_events`: reading events back in tests.
 * `snapshots`: recorded tables' rows, as pages for kept copies.
-* `events`, `reconciliation`, `status`: operator queries.
+* `events`, `filters`, `reconciliation`, `status`: operator queries.
 * `server`, `functions`: server properties, sessions, privileges and available built-in functions.
 * `statements`: statement composition.
 """

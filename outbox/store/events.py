@@ -12,7 +12,9 @@ from dataclasses import dataclass
 from datetime import datetime
 from typing import Any, LiteralString, cast
 
+from outbox.envelope.event_filter import EventFilter
 from outbox.store.batches import BatchQueries
+from outbox.store.filters import filter_condition
 from outbox.store.statements import Connection, Row, Statements, fetch_rows, stream_rows
 from outbox.store.windows import BEGINNING, INITIAL_WINDOW, Window
 
@@ -250,17 +252,14 @@ class EventQueries:
         ).fetchone()
         return OutboxRow(*row) if row else None
 
-    def newest(
-        self, connection: Connection, topic: str | None, key: str | None, after: int, last: int, limit: int
-    ) -> list[OutboxRow]:
-        """Return events by topic, key or both at positions (after, last], newest first. Scans the primary key."""
+    def newest(self, connection: Connection, wanted: EventFilter, after: int, last: int, limit: int) -> list[OutboxRow]:
+        """Return the wanted events at positions (after, last], newest first. Scans the primary key."""
+        condition, values = filter_condition(wanted)
         query = self._sql(f"""
-            {_OUTBOX_ROW} WHERE position > %(after)s AND position <= %(last)s
-                     AND (%(topic)s::text IS NULL OR topic = %(topic)s)
-                     AND (%(key)s::text IS NULL OR key = %(key)s)
+            {_OUTBOX_ROW} WHERE position > %(after)s AND position <= %(last)s AND {condition}
             ORDER BY position DESC LIMIT %(limit)s
         """)
-        values = {"after": after, "last": last, "topic": topic, "key": key, "limit": limit}
+        values |= {"after": after, "last": last, "limit": limit}
         with connection.cursor(binary=True) as cursor:
             return [OutboxRow(*row) for row in cursor.execute(query, values)]
 

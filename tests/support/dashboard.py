@@ -17,8 +17,9 @@ from consumer.dashboard.sources import Sources
 from consumer.ledger import Operations
 from outbox.diagnostics.models import FailureCounts, GroupStatus, Overview, Status, StreamStatus
 from outbox.diagnostics.rates import StatusSnapshot
-from outbox.diagnostics.trace import KeyTrace, Trace
+from outbox.diagnostics.trace import EventHistory, Trace
 from outbox.doctor import Finding
+from outbox.envelope.event_filter import EventFilter
 from outbox.settings import DashboardSettings
 from outbox.store import OutboxRow
 from tests.support.probing import refusing_port
@@ -45,9 +46,10 @@ def empty_trace(id: uuid.UUID, **_options: Any) -> Trace:
     return Trace(id, datetime.now(UTC), "public")
 
 
-def events_by_key(key: str, **_options: Any) -> KeyTrace:
+def events_by_key(wanted: EventFilter, **_options: Any) -> EventHistory:
+    key = wanted.key
     row = OutboxRow(uuid.UUID(int=7), 1, "1", "orders", UNSAFE_TEXT, key, 1, 2, None, datetime.now(UTC))
-    return KeyTrace([Trace(row.id, row.recorded_at, "public", row)] if key == "9" else [])
+    return EventHistory([Trace(row.id, row.recorded_at, "public", row)] if key == "9" else [])
 
 
 def client(database_url: str | None = None, redis_url: str | None = None, **options: Any) -> FlaskClient:

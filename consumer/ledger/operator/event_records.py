@@ -1,4 +1,4 @@
-"""Read-only queries on given events or on one key, across all consumers in a schema, for `outbox.extension`.
+"""Read-only queries on given or sought events, across all consumers in a schema, for `outbox.extension`.
 
 A result of None means that the tables are missing from the schema or unreadable.
 """
@@ -11,9 +11,11 @@ from typing import LiteralString, TypeVar
 
 from consumer.ledger.admission import REPLACED_CALLS
 from consumer.ledger.operator.inspection import consumer_names, records_reuse
+from consumer.ledger.operator.stored_context import MATCHES_CONTEXT, context_parameters
 from consumer.ledger.session import read_only_snapshot
 from consumer.ledger.statements import Connection, execute, qualify
 from consumer.ledger.versions import SEQUENCE, SHARED
+from outbox.envelope.event_filter import EventFilter
 from outbox.extension import EventRecords, FailureRecord, KeyVersion, LedgerRow, PastFailure, ReplacedCall
 from outbox.postgres.schema import is_readable
 
@@ -122,21 +124,32 @@ def _key_versions(connection: Connection, schema: str, key: str) -> list[KeyVers
     return versions
 
 
-def failed_events(connection: Connection, schema: str, key: str, limit: int) -> list[uuid.UUID] | None:
-    """Return up to `limit` events of a key that are waiting or were dead-lettered. Uses the indexes on the key's hash.
+def failed_events(connection: Connection, schema: str, wanted: EventFilter, limit: int) -> list[uuid.UUID] | None:
+    """Return up to `limit` wanted events that are waiting or were dead-lettered.
 
-    Events parked behind another event of the key are left out. Unresolved events take precedence over the history,
-    and then the highest IDs, which for UUIDv7 are the newest.
+    A search with a key uses the indexes on its hash, which leave out the events parked behind another event of the key.
+    Any other search scans the tables. The history stores no context, so a search by context leaves it out.
+
+    Unresolved events take precedence over the history, and then the highest IDs, which for UUIDv7 are the newest.
     """
     if not is_readable(connection, schema, *_TABLES, "failure_history"):
         return None
-    has_key = "hashtextextended(key, 0) = hashtextextended(%(key)s, 0) AND key = %(key)s"
+    named = "(%(topic)s::text IS NULL OR topic = %(topic)s)"
+    indexed = "true"
+    if wanted.key is not None:
+        named += " AND hashtextextended(key, 0) = hashtextextended(%(key)s, 0) AND key = %(key)s"
+        indexed = "reason <> 'key_blocked'"
+    current = past = named
+    if wanted.context:
+        current += f" AND {MATCHES_CONTEXT}"
+        past = "false"
     statement = f"""
         SELECT event_id FROM (
-            SELECT event_id, false FROM {{dead_letters}} WHERE {has_key}
-            UNION ALL SELECT event_id, false FROM {{message_failures}} WHERE {has_key} AND reason <> 'key_blocked'
-            UNION ALL SELECT event_id, true FROM {{failure_history}} WHERE {has_key}
+            SELECT event_id, false FROM {{dead_letters}} WHERE {current}
+            UNION ALL SELECT event_id, false FROM {{message_failures}} WHERE {current} AND {indexed}
+            UNION ALL SELECT event_id, true FROM {{failure_history}} WHERE {past}
         ) AS failures (event_id, is_past)
         WHERE event_id IS NOT NULL GROUP BY event_id ORDER BY bool_and(is_past), event_id DESC LIMIT %(limit)s
-    """  # noqa: S608 - only a constant is interpolated
-    return [event_id for (event_id,) in execute(connection, qualify(schema, statement), {"key": key, "limit": limit})]
+    """  # noqa: S608 - only constants are interpolated
+    parameters = {"topic": wanted.topic, "key": wanted.key, "limit": limit, **context_parameters(wanted.context)}
+    return [event_id for (event_id,) in execute(connection, qualify(schema, statement), parameters)]

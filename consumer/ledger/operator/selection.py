@@ -7,8 +7,9 @@ from dataclasses import dataclass, field
 from datetime import datetime
 from typing import Any, Final, Literal, LiteralString
 
-from consumer.ledger.operator.stored_context import MATCHES_CONTEXT, can_be_context
+from consumer.ledger.operator.stored_context import MATCHES_CONTEXT, context_parameters
 from consumer.ledger.statements import uuid_array
+from outbox.envelope.context import can_be_context
 from outbox.errors import SettingsError
 from outbox.text.exceptions import storable
 
@@ -206,8 +207,7 @@ def where_clause(
         "words": f"{selection.error} ".removesuffix("… "),  # whole words, unless a list has shortened the error
         "numbers": list(selection.numbers),
         "events": uuid_array(selection.events),
-        "context_names": [name.encode() for name, _ in selection.context],
-        "context_values": [value.encode() for _, value in selection.context],
+        **context_parameters(selection.context),
         "consumer": consumer,
     }
     return "WHERE " + " AND ".join(clauses), parameters

@@ -51,6 +51,9 @@ def read_context(pairs: Sequence[Sequence[bytes]] | None) -> dict[str, str]:
     return context_of(headers)
 
 
-def can_be_context(name: str, value: str) -> bool:
-    """Return whether a context can have this value. Only such values may be given to `MATCHES_CONTEXT`."""
-    return context_of({name: value, CONTEXT_HEADER: name}) == {name: value}
+def context_parameters(context: Sequence[tuple[str, str]]) -> dict[str, list[bytes]]:
+    """Return the parameters of `MATCHES_CONTEXT`. Each pair must satisfy `can_be_context`."""
+    return {
+        "context_names": [name.encode() for name, _ in context],
+        "context_values": [value.encode() for _, value in context],
+    }

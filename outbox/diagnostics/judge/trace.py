@@ -29,6 +29,7 @@ def judge_trace(
         published_batch=delivery.published_batch,
         paused=pause.reason if pause else None,
         entry=delivery.entry,
+        stream_searched=delivery.stream_searched,
         groups=[groups[name] for name in names],
         job=delivery.job,
         redis_error=str(delivery.error) if delivery.error else None,

@@ -98,6 +98,7 @@ class Trace:
         published_batch: The stream's newest batch. None if it has none or Redis is unavailable.
         paused: The stream's pause reason.
         entry: The stream entry ID, or None if not found.
+        stream_searched: False if the search for the entry timed out.
         groups: The stream's consumer groups.
         job: For a queue, the job's state in Redis, without its fields or result.
         ledger, dead, waiting, history, replaced: Rows of the consumer tables. None if no database has readable ones.
@@ -144,6 +145,7 @@ class Trace:
     has_outbox: bool = True
     is_foreign: bool | None = None
     replaced: list[ReplacedCall] | None = None
+    stream_searched: bool = True
 
     @property
     def failure(self) -> FailureRecord | None:
@@ -271,6 +273,8 @@ def _published(found: Trace) -> Iterator[TraceStep]:
         if found.entry:
             at = datetime.fromtimestamp(int(found.entry.partition("-")[0]) / 1000, UTC)
             yield TraceStep(at, place, f"published, entry {found.entry} of {name}")
+        elif not found.stream_searched:
+            yield TraceStep(None, place, f"published to {name}, where the search for its entry timed out", "unknown")
         elif place == "stream":
             yield TraceStep(None, place, f"published to {name} and since removed")
     elif all(group.state == "acknowledged" for group in found.groups) and found.groups:

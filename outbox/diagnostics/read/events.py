@@ -7,15 +7,18 @@ from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import Protocol, TypeVar
 
+import psycopg
+
 from outbox.diagnostics.connections import Site
 from outbox.diagnostics.facts import DeliveryFacts, OutcomeFacts, TraceFacts, is_server_error
 from outbox.diagnostics.judge.trace_report import Trace
 from outbox.diagnostics.read.ledger import leftover_consumers
 from outbox.envelope import is_queue
+from outbox.envelope.event_filter import EventFilter
 from outbox.errors import DatabaseUnavailable, TransportError
 from outbox.extension import EventRecords, FailureRecord, LedgerRow, PastFailure, ReplacedCall, consumer_extension
 from outbox.settings import RelaySettings
-from outbox.store import Connection, OutboxRow, groups_by_stream
+from outbox.store import Connection, OutboxRow, groups_by_stream, read_only_transaction
 from outbox.transport import JobState, Marker, Router, batch_number, queue_of, stream_of, topic_of
 from outbox.transport.types import or_raise
 
@@ -31,7 +34,12 @@ class QueryDatabases(Protocol):
 
 @dataclass(frozen=True, slots=True)
 class Search:
-    """Events of one key with their outbox rows. `is_complete` says whether the missing rows were sought."""
+    """Events with their outbox rows.
+
+    Attributes:
+        key: The key whose versions are read, if all the events have it.
+        is_complete: Whether the missing rows were sought.
+    """
 
     events: Mapping[uuid.UUID, OutboxRow | None]
     key: str | None
@@ -39,14 +47,30 @@ class Search:
     settings: RelaySettings
 
 
+@dataclass(frozen=True, slots=True)
+class Failures:
+    """The failed events that a search has found, newest first. `searched` is False if it timed out in a database."""
+
+    ids: Sequence[uuid.UUID] = ()
+    searched: bool = True
+    errors: Sequence[str] = ()
+
+
 def read_failed_events(
-    site: Site, databases: QueryDatabases | None, key: str, limit: int
-) -> tuple[list[uuid.UUID], list[str]]:
-    """Return up to `limit` failed events of a key per database, newest first, and the database errors."""
-    results, errors = _query_databases(
-        site, databases, lambda connection, schema: consumer_extension().failed_events(connection, schema, key, limit)
-    )
-    return sorted({event_id for ids in results for event_id in ids}, reverse=True), errors
+    site: Site, databases: QueryDatabases | None, wanted: EventFilter, limit: int, seconds: float
+) -> Failures:
+    """Search each database for up to `limit` failed events, for at most `seconds` or one second."""
+
+    def search(connection: Connection, schema: str) -> Failures:
+        try:
+            with read_only_transaction(connection, max(seconds, 1.0)):
+                return Failures(consumer_extension().failed_events(connection, schema, wanted, limit) or ())
+        except psycopg.errors.QueryCanceled:
+            return Failures(searched=False)
+
+    results, errors = _query_databases(replace(site, seconds=site.seconds + seconds), databases, search)
+    ids = {event_id for each in results for event_id in each.ids}
+    return Failures(sorted(ids, reverse=True), all(each.searched for each in results), errors)
 
 
 def read_stored_events(site: Site, search: Search, databases: QueryDatabases | None) -> tuple[list[Trace], TraceFacts]:
@@ -167,41 +191,61 @@ def _with_records(site: Site, trace: Trace, records: Sequence[EventRecords]) -> 
 
 
 def read_deliveries(transport: Router, traces: Sequence[Trace]) -> dict[uuid.UUID, DeliveryFacts]:
-    """Return each event's state in Redis, or the error."""
+    """Return each event's state in Redis, or the error. The events of a stream share their round trips."""
     deliveries = {}
     failed = None  # after an error of the server, every further request would wait for its timeout
-    for trace in traces:
+    for stream in dict.fromkeys(trace.stream for trace in traces):
+        members = {trace.id: trace for trace in traces if trace.stream == stream}
         try:
-            deliveries[trace.id] = failed or _read_delivery(transport, trace)
+            deliveries |= dict.fromkeys(members, failed) if failed else _read_stream(transport, stream, members)
         except TransportError as error:
-            deliveries[trace.id] = DeliveryFacts(error)
+            deliveries |= dict.fromkeys(members, DeliveryFacts(error))
             if is_server_error(error):
-                failed = deliveries[trace.id]
+                failed = DeliveryFacts(error)
     return deliveries
 
 
-def _read_delivery(transport: Router, trace: Trace) -> DeliveryFacts:
-    stream = trace.stream
+def _read_stream(
+    transport: Router, stream: str | None, traces: Mapping[uuid.UUID, Trace]
+) -> dict[uuid.UUID, DeliveryFacts]:
     if stream is None:  # a job enqueued directly to Redis bypasses the outbox
-        jobs = (_read_job(transport, each.queue, trace) for each in transport.lists.queues())
-        return DeliveryFacts(job=next(filter(None, jobs), None))
+        jobs = _read_jobs(transport, dict.fromkeys(each.queue for each in transport.lists.queues()), traces)
+        return {event_id: DeliveryFacts(job=jobs.get(event_id)) for event_id in traces}
     marker = or_raise(transport.markers([stream])[stream])
     published = marker.seq if isinstance(marker, Marker) else None
     if is_queue(stream):
-        return DeliveryFacts(published_batch=published, job=_read_job(transport, queue_of(stream), trace))
-    if trace.batch is None or marker is None:
-        return DeliveryFacts(published_batch=published)
-    entry, _ = transport.streams.find(stream, trace.id, trace.batch.seq, trace.batch.sealed_at)
-    standings = transport.streams.standings(stream, entry) if entry else ()
-    return DeliveryFacts(published_batch=published, entry=entry, standings=standings)
+        jobs = _read_jobs(transport, [queue_of(stream)], traces)
+        return {event_id: DeliveryFacts(published_batch=published, job=jobs.get(event_id)) for event_id in traces}
+    batches = {}
+    if marker is not None:
+        batches = {each.id: (each.batch.seq, each.batch.sealed_at) for each in traces.values() if each.batch}
+    entries = transport.streams.find(stream, batches)
+    standings = transport.streams.standings(stream, [entry for entry in entries.values() if entry])
+    deliveries = {}
+    for event_id in traces:
+        entry = entries.get(event_id)
+        deliveries[event_id] = DeliveryFacts(
+            published_batch=published,
+            entry=entry,
+            standings=standings[entry] if entry else (),
+            stream_searched=event_id in entries or event_id not in batches,
+        )
+    return deliveries
 
 
-def _read_job(transport: Router, queue: str, trace: Trace) -> JobState | None:
-    """Return a job without its payload and result. A replaced call counts as cancelled, although it is still queued."""
-    job = transport.lists.job(queue, trace.id)
-    if job and any(call.applies_to(job.fields) for call in trace.replaced or ()):
-        job = replace(job, status="cancelled", since=None)
-    return job and replace(job, fields={}, result=None)
+def _read_jobs(
+    transport: Router, queues: Iterable[str], traces: Mapping[uuid.UUID, Trace]
+) -> dict[uuid.UUID, JobState]:
+    """Return jobs without payloads and results. A replaced call counts as cancelled, although it is still queued."""
+    jobs: dict[uuid.UUID, JobState] = {}
+    for queue in queues:
+        if missing := traces.keys() - jobs.keys():
+            jobs |= transport.lists.find(queue, missing)
+    for job_id, job in jobs.items():
+        jobs[job_id] = replace(job, fields={}, result=None)
+        if any(call.applies_to(job.fields) for call in traces[job_id].replaced or ()):
+            jobs[job_id] = replace(jobs[job_id], status="cancelled", since=None)
+    return jobs
 
 
 def read_outcomes(site: Site) -> OutcomeFacts | None:

@@ -8,11 +8,10 @@ from __future__ import annotations
 from collections.abc import Collection, Iterator, Mapping
 from typing import Final
 
-from outbox.diagnostics.connections import Site, unnamed_streams
+from outbox.diagnostics.connections import unnamed_streams
 from outbox.diagnostics.facts import ForeignFacts, OutboxFacts, is_server_error
 from outbox.envelope import is_queue
 from outbox.errors import TransportError
-from outbox.extension import consumer_extension
 from outbox.relay.streams import is_other_outbox
 from outbox.transport import Router, streams_of, topic_of
 from outbox.transport.naming import batch_source, first_streams, qualified, replay_stream_of
@@ -45,21 +44,6 @@ def read_foreign_streams(
     unreadable |= _failed_topics({**streams, **states})
     replays = {(stream, name): backlogs[stream] for stream, name in sorted(owners.items())}
     return ForeignFacts(sources, streams, replays, states, jobs, unreadable)
-
-
-def has_foreign_streams(site: Site) -> bool:
-    """Return whether the database has no outbox, or its consumers read another one. Cheaper than a status."""
-    if site.store is None:
-        return True
-    with site.timeout():
-        subscriptions = consumer_extension().subscriptions(site.connection, site.consumer_schema) or ()
-        identity = site.store.epochs.identity(site.connection)
-        outbox = OutboxFacts(identity, site.transport.namespace, heads=site.store.batches.heads(site.connection))
-    try:
-        streams, _, _ = _find_streams(site.transport, outbox, {topic for _, topic, _ in subscriptions})
-    except TransportError:
-        return False
-    return bool(streams)
 
 
 def _find_streams(

@@ -1,8 +1,9 @@
-"""Search the outbox for an event, or for the newest events of a topic or key.
+"""Search the outbox for an event, or for the newest events that match a filter.
 
 The outbox has no index on IDs, because it would slow writers. A UUIDv7 contains its creation time and positions follow
 time, so only about a minute of the outbox is scanned. For other IDs, or if that scan fails, the outbox is searched
-backwards from the newest event for a limited time. So are keys, and each search says where the next one continues.
+backwards from the newest event for a limited time. So are keys and context values, and each such search says where the
+next one continues.
 """
 
 from __future__ import annotations
@@ -18,36 +19,35 @@ import psycopg
 from outbox import clock
 from outbox.diagnostics.connections import Site
 from outbox.diagnostics.judge.trace_report import creation_time
+from outbox.envelope.event_filter import EventFilter
 from outbox.store import OutboxRow, Store, read_only_transaction
 
 #: Search range around the timestamp of a UUIDv7, which comes from the producer's clock.
 _BEFORE, _AFTER = timedelta(seconds=10), timedelta(seconds=60)
 #: Positions scanned between deadline checks.
 _PAGE = 100_000
-#: Maximum events listed for a topic or key.
+#: Maximum events listed for a filter.
 MAX_LISTED: Final = 20
 
 
 @dataclass(frozen=True, slots=True)
 class Newest:
-    """Up to `MAX_LISTED` events of a topic or key, newest first.
+    """Up to `MAX_LISTED` matching events, newest first.
 
     Attributes:
-        searched: False if the search timed out. The outbox has no index on keys.
+        searched: False if the search timed out.
         next_before: The position below which the search continues. None if no older event matches.
-        has_outbox: See `Trace`.
     """
 
     events: list[OutboxRow] = field(default_factory=list)
     searched: bool = True
     next_before: int | None = None
-    has_outbox: bool = True
 
 
-def find_newest(site: Site, topic: str | None, key: str | None, before: int | None, seconds: float) -> Newest:
+def find_newest(site: Site, wanted: EventFilter, before: int | None, seconds: float) -> Newest:
     store = site.store
     if store is None:
-        return Newest(has_outbox=False)
+        return Newest()
     events: list[OutboxRow] = []
     deadline = clock.monotonic() + seconds
     unread = _positions_before(site, store, before)
@@ -56,7 +56,7 @@ def find_newest(site: Site, topic: str | None, key: str | None, before: int | No
         with read_only_transaction(site.connection, max(seconds, 1.0)):
             for last in _pages_newest_first(unread, deadline):
                 limit = MAX_LISTED + 1 - len(events)  # one more shows where the next page starts
-                events += store.events.newest(site.connection, topic, key, last - _PAGE, last, limit)
+                events += store.events.newest(site.connection, wanted, last - _PAGE, last, limit)
                 if len(events) > MAX_LISTED:
                     return Newest(events[:-1], next_before=events[-1].position + 1)
                 next_before = last - _PAGE + 1

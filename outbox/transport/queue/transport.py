@@ -28,7 +28,7 @@ from __future__ import annotations
 import heapq
 import logging
 import uuid
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from itertools import groupby
 from typing import Final
@@ -280,10 +280,25 @@ class ListTransport(RelayedTransport):
         Raises:
             TransportError: The queue cannot be read.
         """
+        return self.find(queue, [job_id]).get(job_id)
+
+    def find(self, queue: str, ids: Collection[uuid.UUID]) -> dict[uuid.UUID, JobState]:
+        """Return the states of the jobs of which the queue has a record, in one round trip per outbox.
+
+        Raises:
+            TransportError: The queue cannot be read.
+        """
+        jobs: dict[uuid.UUID, JobState] = {}
+        missing = list(ids)
         for stream in self._streams(queue):
-            if found := self._scripts.on_queue(stream, INSPECT, "job", job_id):
-                return parse_job_state(self.namespace.qualify(stream), *found)
-        return None
+            replies = self._scripts.run(INSPECT, [(stream, ("job", job_id)) for job_id in missing])
+            for job_id, reply in zip(missing, replies, strict=True):
+                if found := or_raise(reply):
+                    jobs[job_id] = parse_job_state(self.namespace.qualify(stream), *found)
+            missing = [job_id for job_id in missing if job_id not in jobs]
+            if not missing:
+                break
+        return jobs
 
     def jobs(self, queue: str, status: str, limit: int = 100, after: int = 0) -> list[JobState]:
         """List jobs by status: unstarted jobs in queue order, finished jobs newest first.

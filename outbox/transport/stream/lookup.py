@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 import uuid
-from collections.abc import Iterator
+from collections.abc import Collection, Iterator, Mapping
 from contextlib import suppress
 from datetime import datetime
-from itertools import chain
+from itertools import chain, product
 from typing import Any
 
 from outbox import clock
@@ -20,7 +20,7 @@ _FIND = Script.of("stream/find")
 _PAGE = 100
 #: Entries scanned per find.lua call, which blocks Redis for 1 to 2 ms.
 _FIND_PAGE = 1000
-#: Maximum lag of the Redis clock behind PostgreSQL's for `find_entry` to succeed on its first pass.
+#: Maximum lag of the Redis clock behind PostgreSQL's for `find_entries` to succeed on its first pass.
 _CLOCK_SKEW_MS = 2000
 
 
@@ -56,20 +56,31 @@ def id_of(entry: Delivery) -> uuid.UUID | None:
     return None
 
 
-def find_entry(
-    run_script: ScriptRunner, stream: str, event_id: uuid.UUID, batch: int, since: datetime, limit_seconds: float
-) -> tuple[str | None, bool]:
-    """Return the event's entry ID, if found, and whether the search finished in time."""
+def find_entries(
+    run_script: ScriptRunner, stream: str, batches: Mapping[uuid.UUID, tuple[int, datetime]], limit_seconds: float
+) -> dict[uuid.UUID, str | None]:
+    """Return each event's entry ID, or None if it has none. An event whose search timed out is omitted.
+
+    Each round trip continues all the unfinished searches by one page.
+    """
     deadline = clock.monotonic() + limit_seconds
-    for start in (f"{max(0, round(since.timestamp() * 1000) - _CLOCK_SKEW_MS)}", "0"):
-        while start:
-            (reply,) = run_script(_FIND, [(stream, (event_id, start, batch, _FIND_PAGE))])
-            found, start = (part.decode() for part in or_raise(reply))
-            if found:
-                return found, True
-            if clock.monotonic() > deadline:
-                return None, False
-    return None, True
+    entries: dict[uuid.UUID, str | None] = {}
+    # The entry IDs at which each event's remaining passes start, the current pass last.
+    starts = {
+        event_id: ["0", str(max(0, round(since.timestamp() * 1000) - _CLOCK_SKEW_MS))]
+        for event_id, (_, since) in batches.items()
+    }
+    while unfinished := [event_id for event_id in batches if event_id not in entries]:
+        calls = [(stream, (each, starts[each].pop(), batches[each][0], _FIND_PAGE)) for each in unfinished]
+        for event_id, reply in zip(unfinished, run_script(_FIND, calls), strict=True):
+            found, cursor = (part.decode() for part in or_raise(reply))
+            if cursor:
+                starts[event_id].append(cursor)
+            if found or not starts[event_id]:
+                entries[event_id] = found or None
+        if clock.monotonic() > deadline:
+            break
+    return entries
 
 
 def unacknowledged(servers: Servers, key: str, stream: str, group: str) -> tuple[int | None, set[uuid.UUID]]:
@@ -115,18 +126,19 @@ def _groups(servers: Servers, key: str) -> list[dict[bytes, Any]]:
     return [group if isinstance(group, dict) else dict(zip(group[::2], group[1::2], strict=True)) for group in reply]
 
 
-def delivery_states(servers: Servers, key: str, receipt: str) -> list[DeliveryState]:
-    """Return every group's delivery state for an entry."""
-    groups = _groups(servers, key)
-    if not groups:
-        return []
-    replies = servers.run([(key, (b"XPENDING", key, group[b"name"], receipt, receipt, 1)) for group in groups])
-    found = []
-    for group, pending in zip(groups, replies, strict=True):
+def delivery_states(servers: Servers, key: str, receipts: Collection[str]) -> dict[str, list[DeliveryState]]:
+    """Return every group's delivery state for each entry, in two round trips."""
+    found: dict[str, list[DeliveryState]] = {receipt: [] for receipt in receipts}
+    pairs = list(product(receipts, _groups(servers, key))) if receipts else []
+    if not pairs:
+        return found
+    replies = servers.run([(key, (b"XPENDING", key, group[b"name"], receipt, receipt, 1)) for receipt, group in pairs])
+    for (receipt, group), pending in zip(pairs, replies, strict=True):
         name = decode_name(group[b"name"])
         if or_raise(pending):
             _, consumer, idle_ms, count = pending[0]
-            found.append(DeliveryState(name, True, decode_name(consumer), idle_ms / 1000, count))
+            state = DeliveryState(name, True, decode_name(consumer), idle_ms / 1000, count)
         else:
-            found.append(DeliveryState(name, entry_order(group[b"last-delivered-id"].decode()) >= entry_order(receipt)))
+            state = DeliveryState(name, entry_order(group[b"last-delivered-id"].decode()) >= entry_order(receipt))
+        found[receipt].append(state)
     return found

@@ -11,7 +11,7 @@ Invariants:
 from __future__ import annotations
 
 import uuid
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace
 from datetime import datetime
@@ -292,24 +292,26 @@ class StreamTransport(RelayedTransport):
     # --- event tracing ---
 
     def find(
-        self, stream: str, event_id: uuid.UUID, batch: int, since: datetime, limit_seconds: float = 2.0
-    ) -> tuple[str | None, bool]:
-        """Return the event's entry ID, if found, and whether the search finished in time.
+        self, stream: str, batches: Mapping[uuid.UUID, tuple[int, datetime]], limit_seconds: float = 2.0
+    ) -> dict[uuid.UUID, str | None]:
+        """Return each event's entry ID, or None if it has none. An event whose search timed out is omitted.
 
-        The search starts at `since`, the batch's seal time, then repeats from the beginning in case of clock skew.
-
-        Raises:
-            StreamUnusable: The stream cannot be used.
-        """
-        return lookup.find_entry(self._script, stream, event_id, batch, since, limit_seconds)
-
-    def standings(self, stream: str, receipt: str) -> list[DeliveryState]:
-        """Return every group's delivery state for an entry.
+        Args:
+            batches: The number and seal time of each event's batch. The search starts at that time, then repeats from
+                the beginning in case of clock skew.
 
         Raises:
             StreamUnusable: The stream cannot be used.
         """
-        return lookup.delivery_states(self._servers, self._key(stream), receipt)
+        return lookup.find_entries(self._script, stream, batches, limit_seconds)
+
+    def standings(self, stream: str, receipts: Collection[str]) -> dict[str, list[DeliveryState]]:
+        """Return every group's delivery state for each entry.
+
+        Raises:
+            StreamUnusable: The stream cannot be used.
+        """
+        return lookup.delivery_states(self._servers, self._key(stream), receipts)
 
     def unacknowledged(self, group: str, stream: str) -> tuple[int | None, set[uuid.UUID]]:
         """Return the batch of a group's next entry, if any, and the events up to its end that are not acknowledged.

@@ -23,7 +23,7 @@ from outbox.diagnostics.models import (
     StreamStatus,
 )
 from outbox.diagnostics.rates import Rates, StatusSnapshot
-from outbox.diagnostics.trace import KeyTrace, Trace
+from outbox.diagnostics.trace import EventHistory, Trace
 from outbox.doctor import Finding
 from outbox.extension import FailureRecord, LedgerRow
 from outbox.store import OutboxRow, SealedBatch
@@ -198,7 +198,7 @@ def workers() -> list[WorkerReport]:
     ]
 
 
-SOURCES = Sources(snapshot, workers, findings, trace, lambda _key, **_options: KeyTrace([trace(EVENT, False)]))
+SOURCES = Sources(snapshot, workers, findings, trace, lambda _key, **_options: EventHistory([trace(EVENT, False)]))
 
 
 def history() -> History:

@@ -12,6 +12,7 @@ from consumer.dashboard import events
 from consumer.ledger.operator.event_records import event_records, failed_events
 from consumer.operations import dead_letters
 from outbox.diagnostics import trace
+from outbox.envelope.event_filter import EventFilter
 from tests.consumer.dashboard.searching import act, consume, dashboard, outcomes
 from tests.consumer.dashboard.searching import harness as harness
 from tests.support.dashboard import UNSAFE_TEXT
@@ -156,6 +157,6 @@ def test_search_reads_only_the_failures_of_the_key(harness: RelayHarness) -> Non
     rows_read = "SELECT sum(seq_tup_read + idx_tup_fetch) FROM pg_stat_xact_user_tables WHERE relname = ANY (%s)"
     with harness.connect() as connection:
         connection.execute("SET TRANSACTION ISOLATION LEVEL REPEATABLE READ")
-        assert failed_events(connection, "public", "123", 20) == [uuid.UUID(event_id)]
+        assert failed_events(connection, "public", EventFilter(key="123"), 20) == [uuid.UUID(event_id)]
         assert event_records(connection, "public", [uuid.UUID(event_id)], [])
         assert connection.execute(rows_read, (list(tables),)).fetchall()[0][0] < 100

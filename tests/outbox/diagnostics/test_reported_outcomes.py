@@ -16,7 +16,8 @@ from consumer.ledger.gaps import Gaps, list_gaps
 from consumer.ledger.operator import outcome_reports
 from consumer.operations import dead_letters
 from consumer.worker.restores import gaps as gap_tracking
-from outbox.diagnostics.trace import trace, trace_key
+from outbox.diagnostics.trace import trace, trace_history
+from outbox.envelope.event_filter import EventFilter
 from outbox.scheduler import QUIET_SECONDS
 from outbox.transport.outcomes import LISTED_FAILURES
 from outbox.transport.reports import REPORTS_KEY, ConsumerReports
@@ -137,7 +138,7 @@ def test_each_outcome_reaches_the_producer(scene):
         "waiting in ledger (no handler)",
     ]
     assert [outcome(scene, event_id) for event_id in ids] == expected
-    history = trace_key(scene.outbox.settings(), "4711").traces
+    history = trace_history(scene.outbox.settings(), EventFilter(key="4711")).traces
     assert [found.outcomes[-1].text for found in reversed(history)] == expected
     assert [found.outcomes[-1].state for found in reversed(history)] == ["done", "done", "wrong", "open", "open"]
     assert b"Ada" not in b"".join(scene.redis.hvals(report_key(scene)))
@@ -409,7 +410,7 @@ def test_no_event_is_called_finished_unless_it_was_applied(scene, monkeypatch, s
     finished = set()
     for _ in range(30):
         choices.choice(actions)()
-        traces = trace_key(scene.outbox.settings(), "k").traces
+        traces = trace_history(scene.outbox.settings(), EventFilter(key="k")).traces
         now = {str(found.id) for found in traces if found.steps[-1].text.startswith("finished")}
         assert now <= set(scene.production.effects())
         finished |= now

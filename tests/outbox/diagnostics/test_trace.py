@@ -14,7 +14,8 @@ from consumer.settings import ConsumerSettings
 from consumer.worker import Worker
 from outbox import Event
 from outbox.cli import app, completion
-from outbox.diagnostics.trace import Trace, newest_events, trace, trace_key
+from outbox.diagnostics.trace import Trace, trace, trace_history
+from outbox.envelope.event_filter import EventFilter
 from outbox.transport import ListTransport
 from tests.support import cached_cli
 from tests.support.relay_harness import TOPIC, RelayHarness, drain
@@ -144,7 +145,7 @@ def test_events_of_a_key_get_their_own_batches(harness: RelayHarness) -> None:
     drain(harness.relay(batch_rows=2))
     harness.write(1, key="9")
     harness.db.execute("DELETE FROM public.outbox_batch WHERE seq = 1")
-    traces = trace_key(harness.settings(), "9").traces[::-1]
+    traces = trace_history(harness.settings(), EventFilter(key="9")).traces[::-1]
     assert [found.batch and found.batch.seq for found in traces] == [None, None, 2, 2, 3, 3, 4, 4, 5, 5, 6, None]
     assert [found.sealed for found in traces] == [True] * 11 + [False]
 
@@ -251,7 +252,7 @@ def test_events_are_found_by_topic_and_key(harness: RelayHarness, monkeypatch: p
     assert lines[0].split()[2:6] == ["other", "credited", "key", "9"]
     assert run(harness, "--key", "10").exit_code == 3
     monkeypatch.setattr("outbox.diagnostics.read.search._PAGE", 2)
-    assert not newest_events(harness.settings(), None, "9", search_seconds=-1).searched
+    assert not trace_history(harness.settings(), EventFilter(key="9"), search_seconds=-1).searched
     for words in ([], [written[0], "--key", "9"]):
         assert "--topic" in str(run(harness, *words).exception)
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import pytest
 
+from outbox.envelope.event_filter import EventFilter
 from outbox.errors import AlreadySealed
 from outbox.store import Batch, Store, StreamPart
 from tests.outbox.store.window_reader import START
@@ -77,7 +78,7 @@ def test_ranges_exclude_the_start_and_include_the_end(harness: RelayHarness) -> 
         store.events.find(db, event_id, *each) is not None for each in ((0, last), (first, second), (second, last))
     ] == [True, True, False]
     newest = [
-        store.events.newest(db, *which, 0, last, 2)
+        store.events.newest(db, EventFilter(*which), 0, last, 2)
         for which in ((None, None), (TOPIC, None), (None, "B"), (TOPIC, "B"))
     ]
     assert [[str(row.id) for row in some] for some in newest] == [
@@ -86,6 +87,6 @@ def test_ranges_exclude_the_start_and_include_the_end(harness: RelayHarness) -> 
         [str(rows[-1][1])],
         [],
     ]
-    assert [row.position for row in store.events.newest(db, None, None, first, second, 9)] == [second]
+    assert [row.position for row in store.events.newest(db, EventFilter(), first, second, 9)] == [second]
     assert store.events.position_at(db, recorded_at) == last
     assert store.events.position_at(db, rows[0][2]) == first
