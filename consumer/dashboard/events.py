@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import uuid
 from functools import partial
+from itertools import chain
 from typing import Final
 
 from flask import Flask, abort, render_template, request
@@ -41,7 +42,7 @@ def register_event_page(app: Flask, sources: Sources, cache: StatusCache, databa
     @app.get("/event")
     def event() -> ResponseReturnValue:
         key = request.args.get("key")
-        context = request.args.get("context")
+        context = None if key else request.args.get("context")
         query = key or context or request.args.get("id", "").strip()
         if "\0" in query:
             abort(400, "An event ID or key cannot contain a NUL character.")
@@ -55,7 +56,7 @@ def register_event_page(app: Flask, sources: Sources, cache: StatusCache, databa
         event_id = None if key or context else _parse_id(query)
         trace = sources.trace(event_id, payload="payload" in request.args, **options) if event_id else None
         found = EventHistory()
-        if query and not (trace and trace.known) and (key or not context):
+        if query and not context and not (trace and trace.known):
             found = sources.trace_history(EventFilter(key=query), **options)
         if key or found.traces or found.versions:
             return render_template("history.html", search={"key": query}, found=found)
@@ -69,13 +70,12 @@ def register_event_page(app: Flask, sources: Sources, cache: StatusCache, databa
         elif context:
             abort(400, "A context value must be NAME=VALUE, such as correlationid=req-7.")
         if trace:
-            return render_template("event.html", trace=trace, query=query, searched=trace.searched and found.searched)
+            searched = trace.searched and found.searched and not found.timed_out
+            return render_template("event.html", trace=trace, query=query, searched=searched)
         status = current_status() if query else None
         tasks, errors = find_tasks(databases, _queue_sizes(status), query) if status else ([], [])
-        errors = list(
-            dict.fromkeys([*(error for each in searches.values() for error in each.database_errors), *errors])
-        )
-        return render_template("search.html", query=query, searches=searches, tasks=tasks, errors=errors)
+        all_errors = dict.fromkeys(chain(*(each.database_errors for each in searches.values()), errors))
+        return render_template("search.html", query=query, searches=searches, tasks=tasks, errors=list(all_errors))
 
 
 def _queue_sizes(status: Status) -> dict[str, int]:

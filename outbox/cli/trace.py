@@ -9,7 +9,7 @@ from collections.abc import Iterable, Iterator, Sequence
 from contextlib import suppress
 from dataclasses import asdict, fields
 from datetime import UTC, datetime
-from typing import TYPE_CHECKING, Annotated, Any, NoReturn
+from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
@@ -26,6 +26,7 @@ if TYPE_CHECKING:
     from outbox.extension import KeyVersion
 
 _NOT_FOUND = 3
+_NO_MATCH = "no matching event was found"
 
 
 def trace(
@@ -83,8 +84,9 @@ def trace(
     else:
         _print_lines(_history_lines(history))
     _print_lines(_limit_lines(history), err=True)
-    if not history.traces and (as_json or not history.versions):
-        _exit_without_match()
+    if not _has_results(history, as_json):
+        typer.echo(_NO_MATCH, err=True)
+        raise typer.Exit(_NOT_FOUND)
 
 
 def _parse_context(options: Iterable[str]) -> tuple[tuple[str, str], ...]:
@@ -127,7 +129,7 @@ def _trace_id_or_key(text: str, schema: str | None, payload: bool, seconds: floa
     history = EventHistory()
     if not is_event or (found and found.subject and found.subject.key == text):
         history = _search(EventFilter(key=text), schema, seconds)
-    is_key = bool(history.traces or history.versions)
+    is_key = _has_results(history, as_json)
     if as_json:
         record = _trace_record(found) if found else {"known": False}
         _print_json(record | {"key_events": [_listed_record(each) for each in history.traces]})
@@ -137,14 +139,17 @@ def _trace_id_or_key(text: str, schema: str | None, payload: bool, seconds: floa
         if found and is_key:
             typer.echo("these events have this UUID as their key:", err=True)
         _print_lines(_history_lines(history))
-    _print_lines(_limit_lines(history), err=True)
-    if not (is_event or history.traces) and (as_json or not history.versions):
-        _exit_without_match()
+    limits = [*(found.database_errors if found else ()), *_limit_lines(history)]
+    _print_lines(dict.fromkeys(limits), err=True)
+    if not (found or is_key):
+        typer.echo(_NO_MATCH, err=True)
+    if not (is_event or is_key):
+        raise typer.Exit(_NOT_FOUND)
 
 
-def _exit_without_match() -> NoReturn:
-    typer.echo("no matching event was found", err=True)
-    raise typer.Exit(_NOT_FOUND)
+def _has_results(history: EventHistory, as_json: bool) -> bool:
+    """JSON lists only the events, and text also the key's versions."""
+    return bool(history.traces or (history.versions and not as_json))
 
 
 def _print_json(value: object) -> None:
@@ -201,6 +206,8 @@ def _limit_lines(history: EventHistory) -> Iterator[str]:
         yield "older events also match; `outbox dashboard` shows the whole history of a key or context value"
     for subject in history.timed_out:
         yield f"the search of {subject} timed out; increase --seconds"
+    if history.has_more_delayed:
+        yield "more delayed events match; only those that are due first are shown"
     if history.has_more_failures:
         yield "more failed events may match; see `consumer dead list` and `consumer waiting`"
     yield from history.database_errors
@@ -211,7 +218,8 @@ def _listed_record(found: Trace) -> dict[str, Any]:
     from outbox.store import OutboxRow
 
     record = {field.name: getattr(found.subject, field.name, None) for field in fields(OutboxRow)}
-    return record | {"id": found.id, "outcomes": [asdict(step) for step in found.outcomes]}
+    due_at = found.delayed.due_at if found.delayed else None
+    return record | {"id": found.id, "due_at": due_at, "outcomes": [asdict(step) for step in found.outcomes]}
 
 
 def _trace_record(found: Trace) -> dict[str, Any]:

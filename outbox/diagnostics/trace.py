@@ -24,7 +24,7 @@ from outbox.diagnostics.read.events import (
     read_outcomes,
     read_stored_events,
 )
-from outbox.diagnostics.read.search import MAX_LISTED, find_event, find_newest
+from outbox.diagnostics.read.search import MAX_LISTED, Delayed, find_delayed, find_event, find_newest
 from outbox.diagnostics.read.site import read_facts
 from outbox.envelope.event_filter import EventFilter
 from outbox.extension import KeyVersion
@@ -63,13 +63,25 @@ def trace(
         psycopg.Error: PostgreSQL is unavailable. Redis errors are returned in `Trace.redis_error`.
     """
     with opened_site(settings, consumer_schema, _REDIS_SECONDS, _DATABASE_SECONDS) as site:
-        event, searched = find_event(site, event_id, before, search_seconds)
-        search = Search({event_id: event}, event.key if event else None, searched, settings)
+        delayed = find_delayed(site, event_id, search_seconds)
+        event, searched = find_event(site, event_id, before, 0 if delayed.rows else search_seconds)
+        row = event or delayed.rows.get(event_id)
+        search = Search({event_id: event}, delayed.rows, row.key if row else None, searched, settings)
         [found] = _trace_events(site, search, databases, cached_status()).traces
-        if site.store and event and payload:
-            with site.timeout():
-                found = replace(found, payload=site.store.events.payload(site.connection, event.position))
+        if event is None:
+            found = replace(found, database_errors=[*delayed.errors, *found.database_errors])
+        if payload:
+            found = replace(found, payload=_read_payload(site, found))
         return found
+
+
+def _read_payload(site: Site, found: Trace) -> bytes | None:
+    with site.timeout():
+        if site.store and found.event:
+            return site.store.events.payload(site.connection, found.event.position)
+        if site.store and found.delayed:
+            return site.store.delayed.payload(site.connection, found.delayed.topic, found.id)
+    return None
 
 
 @dataclass(frozen=True, slots=True)
@@ -77,12 +89,12 @@ class EventHistory:
     """A page of the events that match a filter.
 
     Attributes:
-        traces: Up to `MAX_LISTED` events, newest first. The first page adds other events that failed, without
-            `Trace.event`.
+        traces: Up to `MAX_LISTED` events, newest first. The first page adds the delayed events that still wait,
+            and then other events that failed, both without `Trace.event`.
         searched, next_before: See `Newest`.
         database_errors, versions, has_outbox: See `Trace`.
         searched_since: The time back to which the search has read the outbox.
-        has_more_failures: Whether the search for failed events reached its limit on their number.
+        has_more_delayed, has_more_failures: Whether those searches reached their limit on the number of events.
         timed_out: The other searches that reached their time limit, as a phrase each.
         consumers: The current states of the consumers in `versions`.
     """
@@ -93,6 +105,7 @@ class EventHistory:
     versions: list[KeyVersion] = field(default_factory=list)
     next_before: int | None = None
     searched_since: datetime | None = None
+    has_more_delayed: bool = False
     has_more_failures: bool = False
     timed_out: list[str] = field(default_factory=list)
     has_outbox: bool = True
@@ -114,27 +127,30 @@ def trace_history(
     A key or context value also finds the failed events that this outbox no longer has, or that another one recorded.
     """
     with opened_site(settings, consumer_schema, _REDIS_SECONDS, _DATABASE_SECONDS) as site:
+        delayed = find_delayed(site, wanted, search_seconds) if before is None else Delayed()
         newest = find_newest(site, wanted, before, search_seconds)
         events: dict[uuid.UUID, OutboxRow | None] = {event.id: event for event in newest.events}
         limit = len(events) + MAX_LISTED
         failures = Failures()
         if before is None and (wanted.key is not None or wanted.context):
             failures = read_failed_events(site, databases, wanted, limit, search_seconds)
-        events |= {event_id: None for event_id in failures.ids if event_id not in events}
-        search = Search(events, wanted.key, newest.next_before is None, settings)
+        events |= {event_id: None for event_id in (*delayed.rows, *failures.ids) if event_id not in events}
+        search = Search(events, delayed.rows, wanted.key, newest.next_before is None, settings)
         page = _trace_events(site, search, databases, cached_status())
         with site.timeout():
             searched_since = site.store.events.time_at(site.connection, newest.next_before or 0) if site.store else None
+        searched = {"the delayed events": delayed.searched, "the consumers' failures": failures.searched}
         return replace(
             page,
             traces=[each for each in page.traces if each.known],  # a failure may have been a leftover row
-            database_errors=list(dict.fromkeys([*failures.errors, *page.database_errors])),
+            database_errors=list(dict.fromkeys([*delayed.errors, *failures.errors, *page.database_errors])),
             versions=[each for each in page.versions if wanted.topic in (None, each.topic)],
             searched=newest.searched,
             next_before=newest.next_before,
             searched_since=searched_since,
+            has_more_delayed=delayed.has_more,
             has_more_failures=len(failures.ids) >= limit,
-            timed_out=[] if failures.searched else ["the consumers' failures"],
+            timed_out=[subject for subject, is_searched in searched.items() if not is_searched],
             has_outbox=site.store is not None,
         )
 

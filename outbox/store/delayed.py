@@ -10,11 +10,14 @@ import uuid
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass
 from datetime import UTC, datetime
+from typing import Any, LiteralString
 
 from psycopg.types.json import Jsonb
 
+from outbox.envelope.event_filter import EventFilter
 from outbox.envelope.validation import LATEST_TIME
 from outbox.postgres.schema import is_readable
+from outbox.store.filters import filter_condition
 from outbox.store.statements import Connection, Queries
 
 _RELEASE = """
@@ -33,11 +36,20 @@ _RELEASE_BY_ID = _RELEASE.replace("SELECTION", "event_id = ANY (%(ids)s::uuid[])
 
 @dataclass(frozen=True, slots=True)
 class DelayedCopy:
-    """A row of ``outbox_delayed`` without its payload."""
+    """A row of ``outbox_delayed`` without its payload.
+
+    Attributes:
+        late_seconds: How long it had been both recorded and due when it was read. Negative before that.
+    """
 
     topic: str
     recorded_at: datetime
     due_at: datetime
+    type: str
+    key: str | None
+    version: int | None
+    payload_bytes: int
+    late_seconds: float
 
 
 @dataclass(frozen=True, slots=True)
@@ -138,17 +150,40 @@ class DelayedQueries(Queries):
         )
         return {job_id for (job_id,) in rows}
 
+    def is_readable(self, connection: Connection) -> bool:
+        """Return whether the table exists and this role may read it."""
+        return is_readable(connection, self._sql.schema, "outbox_delayed")
+
     def find(self, connection: Connection, ids: Sequence[uuid.UUID]) -> dict[uuid.UUID, DelayedCopy]:
         """Return the rows with these IDs, or none if the table is unreadable. One index probe per ID and topic."""
-        if not is_readable(connection, self._sql.schema, "outbox_delayed"):
+        if not self.is_readable(connection):
             return {}
+        parameters = {"topics": list(self.due_times(connection).first), "ids": list(ids)}
+        return self._copies(connection, "topic = ANY (%(topics)s) AND event_id = ANY (%(ids)s)", parameters)
+
+    def first_due(self, connection: Connection, wanted: EventFilter, limit: int) -> dict[uuid.UUID, DelayedCopy]:
+        """Return the wanted rows that are due first. Scans the table, or a topic's range of outbox_delayed_due."""
+        condition, parameters = filter_condition(wanted)
+        return self._copies(connection, f"{condition} ORDER BY due_at LIMIT %(limit)s", parameters | {"limit": limit})
+
+    def payload(self, connection: Connection, topic: str, event_id: uuid.UUID) -> bytes | None:
+        """Return a row's payload. Uses outbox_delayed_pkey."""
+        query = self._sql("SELECT data FROM {outbox_delayed} WHERE topic = %s AND event_id = %s")
+        row = connection.execute(query, (topic, event_id), binary=True).fetchone()
+        return row[0] if row else None
+
+    def _copies(
+        self, connection: Connection, selection: LiteralString, parameters: dict[str, Any]
+    ) -> dict[uuid.UUID, DelayedCopy]:
         # A due time can be in the year 10000, because it was rounded up, or only in the session's time zone.
-        query = self._sql("""
-            SELECT event_id, topic, created_at, least(due_at, %s) AT TIME ZONE 'UTC' FROM {outbox_delayed}
-            WHERE topic = ANY (%s) AND event_id = ANY (%s)
-        """)
-        rows = connection.execute(query, (LATEST_TIME, list(self.due_times(connection).first), list(ids)), binary=True)
+        query = self._sql(f"""
+            SELECT event_id, topic, created_at, least(due_at, %(latest)s) AT TIME ZONE 'UTC', type, key, version,
+                   octet_length(data),
+                   date_part('epoch', statement_timestamp() - greatest(least(due_at, %(latest)s), created_at))
+            FROM {{outbox_delayed}} WHERE {selection}
+        """)  # noqa: S608 - only constants are interpolated
+        rows = connection.execute(query, parameters | {"latest": LATEST_TIME}, binary=True)
         return {
-            job_id: DelayedCopy(topic, recorded_at, due_at.replace(tzinfo=UTC))
-            for job_id, topic, recorded_at, due_at in rows
+            event_id: DelayedCopy(topic, recorded_at, due_at.replace(tzinfo=UTC), *columns)
+            for event_id, topic, recorded_at, due_at, *columns in rows
         }

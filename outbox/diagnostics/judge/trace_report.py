@@ -23,6 +23,7 @@ from outbox.transport.reports import GapSummary
 
 #: Longer delays are reported as problems.
 _OVERDUE_SECONDS = 5.0
+_START_RELAY = "no relay is connected: start one with `outbox relay`"
 
 State = Literal["done", "open", "wrong", "unknown", "past"]
 DeliveryState = Literal["undelivered", "pending", "acknowledged", "skipped", "unknown"]
@@ -103,12 +104,12 @@ class Trace:
         job: For a queue, the job's state in Redis, without its fields or result.
         ledger, dead, waiting, history, replaced: Rows of the consumer tables. None if no database has readable ones.
         redis_error: The error from a failed Redis request.
-        delayed: The copy of a long-delayed job.
+        delayed: A delayed event that still waits, or the copy of a long-delayed job.
         outbox: The name of the outbox that was searched, if it has one.
         foreign_stream: The qualified stream from which a consumer received the event, if it is another outbox's.
         consumers: The current states of the event's consumers.
         unreadable: The groups whose consumer tables are in none of the databases that were read.
-        database_errors: The reasons why consumer databases were not read.
+        database_errors: The reasons why consumer databases or ``outbox_delayed`` were not read.
         versions: The consumers' current versions of the event's key.
         has_outbox: False if the database has only consumer tables.
         is_foreign: For an event that is not in this outbox, whether another outbox recorded it. None if unknown.
@@ -153,9 +154,14 @@ class Trace:
         return next(iter([*(self.dead or ()), *(self.waiting or ())]), None)
 
     @property
-    def subject(self) -> OutboxRow | FailureRecord | None:
+    def subject(self) -> OutboxRow | DelayedCopy | FailureRecord | None:
         """The row that has the event's topic, type, key and version."""
-        return self.event or self.failure
+        return self.event or self.delayed or self.failure
+
+    @property
+    def job_copy(self) -> DelayedCopy | None:
+        """The copy of a long-delayed job, which, unlike a delayed event, is also in Redis."""
+        return self.delayed if self.delayed and is_queue(self.delayed.topic) else None
 
     @property
     def recorded_by(self) -> set[str]:
@@ -196,12 +202,14 @@ def _format_time(instant: datetime) -> str:
 
 
 def _recorded(found: Trace) -> Iterator[TraceStep]:
-    if copy := found.delayed:
+    if copy := found.job_copy:
         text = f"recorded, and kept in outbox_delayed until shortly before {_format_time(copy.due_at)}"
         yield TraceStep(copy.recorded_at, "outbox", text)
     elif event := found.event:
         text = f"recorded at position {event.position}, {event.payload_bytes:,} bytes"
         yield TraceStep(event.recorded_at, "outbox", text)
+    elif delayed := found.delayed:
+        yield TraceStep(delayed.recorded_at, "outbox", f"recorded as a delayed event, {delayed.payload_bytes:,} bytes")
     elif found.is_foreign:
         do = "its producer can trace it with that outbox's DATABASE_URL"
         yield TraceStep(None, "outbox", f"recorded in {_other_outbox(found)}", "unknown", do)
@@ -251,11 +259,13 @@ def _absence_step(found: Trace) -> TraceStep:
 
 def _published(found: Trace) -> Iterator[TraceStep]:
     place = "queue" if found.stream and is_queue(found.stream) else "stream"
-    if found.delayed and not found.job:
+    if found.delayed and not found.job_copy:
+        yield _delayed_step(found, found.delayed)
+    if found.job_copy and not found.job:
         state: State = "unknown" if found.redis_error else "open"
         do = "the relay republishes it unless it was cancelled; see `outbox status`"
         yield TraceStep(None, place, found.redis_error or "not in Redis", state, do)
-    if found.event is None or found.delayed:
+    if found.event is None or found.job_copy:
         return
     if not found.sealed:
         yield _unsealed_step(found, found.event)
@@ -290,12 +300,30 @@ def _published(found: Trace) -> Iterator[TraceStep]:
             yield TraceStep(None, place, text, "wrong", "check `outbox status` and the relay's log")
 
 
+def _delayed_step(found: Trace, delayed: DelayedCopy) -> TraceStep:
+    due = _format_time(delayed.due_at)
+    if delayed.late_seconds < 0:
+        return TraceStep(None, "relay", f"waiting until it is due at {due}", "open")
+    if delayed.late_seconds < _OVERDUE_SECONDS:
+        text = f"due since {due}, not published yet"
+        state: State = "open"
+    else:
+        text = f"overdue by {format_duration(delayed.late_seconds)}: it was due at {due}, and is not published yet"
+        state = "wrong"
+    if found.relays == 0:
+        return TraceStep(None, "relay", text, "wrong", _START_RELAY)
+    if state == "open":
+        return TraceStep(None, "relay", text, state, "the relay should publish the event shortly")
+    do = "check `outbox status` and the relay's log; a relay of 0.8.0 or earlier does not publish delayed events"
+    return TraceStep(None, "relay", text, state, do)
+
+
 def _unsealed_step(found: Trace, event: OutboxRow) -> TraceStep:
     age = (found.now - event.recorded_at).total_seconds()
     text = f"committed, recorded {format_duration(age)} ago, not published yet"
     state: State = "open" if age < _OVERDUE_SECONDS else "wrong"
     if found.relays == 0:
-        return TraceStep(None, "relay", text, "wrong", "no relay is connected: start one with `outbox relay`")
+        return TraceStep(None, "relay", text, "wrong", _START_RELAY)
     if found.relays is None:
         return TraceStep(None, "relay", text, state, "check that a relay is running with `outbox status`")
     if state == "open":
@@ -319,10 +347,11 @@ def _consumed(found: Trace) -> Iterator[TraceStep]:
         yield TraceStep(past.acted_at, "consumer", f"{past.action} for {past.consumer}", "past", consumer=past.consumer)
     for row in sorted(found.ledger or (), key=lambda row: row.processed_at):
         yield from _ledger_steps(found, row)
+    is_delayed = found.job_copy or (found.delayed and not found.event)
     for group in found.groups:
         is_recorded = group.name in found.recorded_by
         # A job's own state is more precise than its queue's progress.
-        if not (is_recorded or found.job or found.delayed) or group.state == "pending":
+        if not (is_recorded or found.job or is_delayed) or group.state == "pending":
             yield replace(_delivery_step(found, group, is_recorded), consumer=group.name)
     for waiting in found.waiting or ():
         yield _waiting_step(found, waiting)

@@ -18,7 +18,7 @@ from outbox.envelope.event_filter import EventFilter
 from outbox.errors import DatabaseUnavailable, TransportError
 from outbox.extension import EventRecords, FailureRecord, LedgerRow, PastFailure, ReplacedCall, consumer_extension
 from outbox.settings import RelaySettings
-from outbox.store import Connection, OutboxRow, groups_by_stream, read_only_transaction
+from outbox.store import Connection, DelayedCopy, OutboxRow, groups_by_stream, read_only_transaction
 from outbox.transport import JobState, Marker, Router, batch_number, queue_of, stream_of, topic_of
 from outbox.transport.types import or_raise
 
@@ -37,11 +37,13 @@ class Search:
     """Events with their outbox rows.
 
     Attributes:
+        delayed: The rows that ``outbox_delayed`` had before the outbox was searched.
         key: The key whose versions are read, if all the events have it.
         is_complete: Whether the missing rows were sought.
     """
 
     events: Mapping[uuid.UUID, OutboxRow | None]
+    delayed: Mapping[uuid.UUID, DelayedCopy]
     key: str | None
     is_complete: bool
     settings: RelaySettings
@@ -121,7 +123,7 @@ def _read_outbox(site: Site, search: Search) -> list[Trace]:
     streams = [] if len(rows) == len(search.events) else [head.stream for head in heads]
     kept_since = store.events.retained_since(connection, store.retention.expired_position(connection, streams))
     batches = store.events.sealed_in(connection, rows)
-    relays = None if len(batches) == len(rows) else store.status.relay_count(connection)
+    relays = None if len(batches) == len(rows) and not search.delayed else store.status.relay_count(connection)
     now = store.events.now(connection)
     delayed = store.delayed.find(connection, list(search.events))
     # The newest batch has the current lane count: local settings may differ from the relay's.
@@ -130,9 +132,10 @@ def _read_outbox(site: Site, search: Search) -> list[Trace]:
     traces = []
     for event_id, event in search.events.items():
         copy = delayed.get(event_id)
-        stream = copy.topic if copy else None
-        if event:
-            stream = stream_of(event.topic, event.key, lanes.get(event.topic, 1))
+        if copy is None and event is None:  # the relay may have moved it behind the search of the outbox
+            copy = search.delayed.get(event_id)
+        row = event or copy
+        stream = stream_of(row.topic, row.key, lanes.get(row.topic, 1)) if row else None
         is_sealed = event is not None and event.position in batches
         trace = Trace(
             event_id,
@@ -143,7 +146,7 @@ def _read_outbox(site: Site, search: Search) -> list[Trace]:
             kept_since=kept_since,
             sealed=is_sealed,
             batch=batches.get(event.position) if event else None,
-            relays=relays if event and not is_sealed else None,
+            relays=relays if copy or (event and not is_sealed) else None,
             stream=stream,
             delayed=copy,
             outbox=site.transport.namespace.outbox,

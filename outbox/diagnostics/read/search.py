@@ -4,14 +4,17 @@ The outbox has no index on IDs, because it would slow writers. A UUIDv7 contains
 time, so only about a minute of the outbox is scanned. For other IDs, or if that scan fails, the outbox is searched
 backwards from the newest event for a limited time. So are keys and context values, and each such search says where the
 next one continues.
+
+The relay moves rows from ``outbox_delayed`` to the outbox. Search the two in that order, so that none is missed.
 """
 
 from __future__ import annotations
 
 import uuid
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from datetime import timedelta
+from itertools import islice
 from typing import Final
 
 import psycopg
@@ -20,7 +23,7 @@ from outbox import clock
 from outbox.diagnostics.connections import Site
 from outbox.diagnostics.judge.trace_report import creation_time
 from outbox.envelope.event_filter import EventFilter
-from outbox.store import OutboxRow, Store, read_only_transaction
+from outbox.store import DelayedCopy, OutboxRow, Store, read_only_transaction
 
 #: Search range around the timestamp of a UUIDv7, which comes from the producer's clock.
 _BEFORE, _AFTER = timedelta(seconds=10), timedelta(seconds=60)
@@ -42,6 +45,39 @@ class Newest:
     events: list[OutboxRow] = field(default_factory=list)
     searched: bool = True
     next_before: int | None = None
+
+
+@dataclass(frozen=True, slots=True)
+class Delayed:
+    """Up to `MAX_LISTED` matching rows of ``outbox_delayed``, in the order in which they are due.
+
+    Attributes:
+        searched: False if the search timed out.
+        errors: The reason why the table was not read, if it was not.
+    """
+
+    rows: Mapping[uuid.UUID, DelayedCopy] = field(default_factory=dict)
+    searched: bool = True
+    has_more: bool = False
+    errors: Sequence[str] = ()
+
+
+def find_delayed(site: Site, wanted: EventFilter | uuid.UUID, seconds: float) -> Delayed:
+    """Find the rows that match a filter, or that have an ID."""
+    store = site.store
+    if store is None:
+        return Delayed()
+    with site.timeout():
+        if not store.delayed.is_readable(site.connection):
+            return Delayed(errors=["delayed events are not shown, because this role cannot read outbox_delayed"])
+        if isinstance(wanted, uuid.UUID):
+            return Delayed(store.delayed.find(site.connection, [wanted]))
+    try:
+        with read_only_transaction(site.connection, max(seconds, 1.0)):
+            rows = store.delayed.first_due(site.connection, wanted, MAX_LISTED + 1)
+    except _TIMEOUT_ERRORS:
+        return Delayed(searched=False)
+    return Delayed(dict(islice(rows.items(), MAX_LISTED)), has_more=len(rows) > MAX_LISTED)
 
 
 def find_newest(site: Site, wanted: EventFilter, before: int | None, seconds: float) -> Newest:

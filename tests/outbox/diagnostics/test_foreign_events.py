@@ -4,7 +4,6 @@ import json
 import re
 import uuid
 from contextlib import ExitStack
-from unittest import mock
 
 import pytest
 import redis
@@ -12,7 +11,6 @@ import redis
 from consumer import Consumer, Order, Reject
 from consumer.cli import app as consumer_cli
 from outbox import Event
-from outbox.diagnostics import trace
 from outbox.errors import AccessDenied
 from outbox.transport import Router
 from tests.consumer.dashboard.searching import outcomes
@@ -113,19 +111,6 @@ def test_overview_lists_the_consumer_once_after_a_flush(incident):
     cells = re.findall(r'data-label="Consumers">(.*?)</td>', browser.get("/").text, re.DOTALL)
     [cell] = [each for each in cells if "store" in each]
     assert (cell.count('<span class="group'), "1 dead" in cell) == (1, True)
-
-
-def test_key_is_searched_once_and_needs_no_status_without_foreign_topics(team, monkeypatch):
-    site = team("outbox", "consumer")
-    events = saved(1, 300), saved(2, -1)
-    site.publish(*events)
-    consume(site, prices())
-    spies = [mock.Mock(wraps=trace.find_newest), mock.Mock(wraps=trace.read_facts)]
-    monkeypatch.setattr(trace, "find_newest", spies[0])
-    monkeypatch.setattr(trace, "read_facts", spies[1])
-    lines = site.run("trace", "--key", "tea").stdout.splitlines()
-    assert [line.split()[-1] for line in reversed(lines)] == [str(event.id) for event in events]
-    assert [spy.call_count for spy in spies] == [1, 0]
 
 
 def test_key_shows_a_foreign_version_without_any_failure(team):

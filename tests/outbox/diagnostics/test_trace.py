@@ -136,7 +136,7 @@ def test_command_finds_a_key_that_is_a_uuid(harness: RelayHarness) -> None:
     assert (done.exit_code, event_id in done.stdout, "transaction" in done.stdout) == (0, True, False)
     record = json.loads(run(harness, key, "--json").stdout)
     assert (record["known"], [event["id"] for event in record["key_events"]]) == (False, [event_id])
-    assert "--key" in str(run(harness, "123").exception)
+    assert run(harness, "123").exit_code == 3
 
 
 @pytest.mark.long
@@ -247,7 +247,7 @@ def test_events_are_found_by_topic_and_key(harness: RelayHarness, monkeypatch: p
     harness.write(5, key="8")
     found = json.loads(run(harness, "--topic", TOPIC, "--key", "9", "--json").stdout)
     assert [event["id"] for event in found] == written[:-21:-1]
-    lines = run(harness, "--key", "9").stdout.splitlines()
+    lines = [line for line in run(harness, "--key", "9").stdout.splitlines() if not line.startswith(" ")]
     assert len(lines) == 20
     assert lines[0].split()[2:6] == ["other", "credited", "key", "9"]
     assert run(harness, "--key", "10").exit_code == 3

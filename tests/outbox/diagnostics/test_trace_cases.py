@@ -95,7 +95,12 @@ def traced_job(delivery, **fields):
     return traced(delivery, **{"site": queue(), "event": event(topic=QUEUE), "stream": QUEUE} | fields)
 
 
-DELAYED = DelayedCopy(QUEUE, ago(100), ago(-86_400))
+def delayed_event(late_seconds, relays=1):
+    row = DelayedCopy(TOPIC, ago(100), ago(late_seconds), "saved", "k", None, 2, late_seconds)
+    return absent(stream=TOPIC, delayed=row, relays=relays)
+
+
+DELAYED = DelayedCopy(QUEUE, ago(100), ago(-86_400), "mail", None, None, 2, -86_400)
 
 #: By place, the trace, and the state and words of its last step there, including the advice.
 CASES = {
@@ -132,10 +137,15 @@ CASES = {
         "unsealed for 4 s": (unsealed(4, relays=1), "open", "shortly"),
         "unsealed for 5 s": (unsealed(5, relays=1), "wrong", "check the relay's log"),
         "behind a pooler": (unsealed(4, relays=None), "open", "check that a relay is running"),
+        "delayed": (delayed_event(-60, relays=0), "open", "waiting until it is due at"),
+        "due for 4 s": (delayed_event(4), "open", "due since"),
+        "due for 5 s": (delayed_event(5), "wrong", "overdue by 5 s"),
+        "due without a relay": (delayed_event(1, relays=0), "wrong", "no relay is connected"),
         "sealed": (traced(), "done", "picked up by the relay"),
         "deleted batch": (traced(TRIMMED, batch=None), "done", "retention has since deleted"),
     },
     "stream": {
+        "search timed out": (traced(replace(TRIMMED, stream_searched=False)), "unknown", "timed out"),
         "published": (traced(), "done", "entry 1000-0 of stream orders"),
         "trimmed": (traced(TRIMMED), "done", "since removed"),
         "unpublished for 4 s": (traced(UNPUBLISHED, batch=batch(age=4)), "open", "shortly"),
@@ -257,8 +267,10 @@ def test_steps(place):
         (traced_job(job("ready")), "outbox relay queue"),
         (absent(job("ready")), "queue queue"),
         (absent(), "outbox"),
+        (delayed_event(-60), "outbox relay"),
+        (traced(ledger=ledger(), delayed=delayed_event(-60).delayed), "outbox relay relay stream consumer"),
     ],
-    ids=["applied", "dead", "job", "job that bypassed the outbox", "unknown"],
+    ids=["applied", "dead", "job", "job that bypassed the outbox", "unknown", "delayed", "delayed again"],
 )
 def test_no_step_is_missing_or_repeated(trace, expected):
     assert [step.place for step in trace.steps] == expected.split()
