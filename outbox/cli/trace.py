@@ -200,8 +200,8 @@ def _limit_lines(history: EventHistory) -> Iterator[str]:
     if not history.has_outbox:
         yield "this database has no outbox, so only versions and failures are shown; the producer can list all events"
     if not history.searched:
-        since = f" at {_format_time(history.searched_since)}" if history.searched_since else ""
-        yield f"the search timed out{since}; increase --seconds to search older events"
+        older = f"events before {_format_time(history.searched_since)}" if history.searched_since else "older events"
+        yield f"the search timed out; increase --seconds to search {older}"
     elif history.next_before:
         yield "older events also match; `outbox dashboard` shows the whole history of a key or context value"
     for subject in history.timed_out:

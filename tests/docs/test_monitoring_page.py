@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import re
+from contextlib import ExitStack
+from datetime import timedelta
 from pathlib import Path
 from typing import Any
 
@@ -11,6 +13,7 @@ import pytest
 from consumer import Consumer, Order, Reject
 from consumer.settings import ConsumerSettings
 from consumer.worker import Worker
+from outbox import Event
 from outbox.cli import app
 from outbox.cli.status_text import check_lines
 from outbox.diagnostics.judge.consumer_problems import consumer_problems
@@ -18,6 +21,7 @@ from outbox.transport.reports import ConsumerStatus, FailureSummary
 from tests.support import cached_cli
 from tests.support.relay_harness import RelayHarness, drain
 from tests.support.snippets import shown
+from tests.support.teams import Team
 
 PAGE = "docs/operations/monitoring.md"
 #: Output that varies between runs.
@@ -49,3 +53,23 @@ def test_trace_sample_matches_the_output(database_url: str, redis_url: str, pref
         Path(__file__).name, "handlers.py"
     )
     assert VARIABLE.sub("0", output) == VARIABLE.sub("0", shown(PAGE, "trace"))
+
+
+@pytest.mark.long
+def test_history_sample_matches_the_output(database_url: str, redis_url: str, prefix: str) -> None:
+    def refund(event: Any, session: Any) -> None:
+        raise Reject("no account")
+
+    billing = Consumer("billing", topics=["orders"])
+    billing.on("placed")(lambda event, session: None)
+    billing.on("refunded")(refund)
+    order: dict[str, Any] = {"topic": "orders", "key": "9", "payload": {}}
+    deadline = Event(type="expired", run_at=timedelta(minutes=15), **order)
+    with ExitStack() as stack:
+        service = Team(database_url, redis_url, prefix, stack)
+        service.publish(Event(type="placed", **order), deadline, Event(type="refunded", **order))
+        worker = service.start(billing)
+        while worker.run_once():
+            pass
+    output = service.run("trace", "9").stdout.replace(Path(__file__).name, "handlers.py")
+    assert VARIABLE.sub("0", output) == VARIABLE.sub("0", shown(PAGE, "history"))
