@@ -195,7 +195,7 @@ def _with_records(site: Site, trace: Trace, records: Sequence[EventRecords]) -> 
 
 def read_deliveries(transport: Router, traces: Sequence[Trace]) -> dict[uuid.UUID, DeliveryFacts]:
     """Return each event's state in Redis, or the error. The events of a stream share their round trips."""
-    deliveries = {}
+    deliveries: dict[uuid.UUID, DeliveryFacts] = {}
     failed = None  # after an error of the server, every further request would wait for its timeout
     for stream in dict.fromkeys(trace.stream for trace in traces):
         members = {trace.id: trace for trace in traces if trace.stream == stream}
