@@ -44,7 +44,7 @@ class Site:
         self.database = database
         self.queue = uuid.uuid4().hex
         self.recipe = importlib.reload(importlib.import_module("examples.rabbitmq"))  # it reads RABBITMQ_URL
-        self._run = run
+        self.run = run
 
     def bind(self, **arguments: Any) -> None:
         with self.broker.channel() as channel:
@@ -60,7 +60,7 @@ class Site:
     def forward(self) -> Counter[str]:
         """Process new events, and try each waiting one again."""
         self.database.execute("UPDATE message_failures SET next_attempt_at = now() WHERE next_attempt_at IS NOT NULL")
-        return self._run(self.recipe.app)
+        return self.run(self.recipe.app)
 
     def assert_waits(self, cause: str) -> None:
         """Check that one event has failed with an error that names `cause`, and has used no attempt."""
@@ -177,6 +177,8 @@ def test_nacked_event_is_not_overtaken(site: Site) -> None:
     assert site.received_ids() == [first]
 
     [third] = site.record(order_event())
+    site.run(site.recipe.app)  # the queue has room, but the retry is not due
+    assert site.received_ids() == []
     site.forward()
     assert site.received_ids() == [second]
     site.forward()
