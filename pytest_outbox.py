@@ -19,11 +19,10 @@ import secrets
 import shutil
 import tempfile
 import unittest
-import warnings
 from collections import Counter
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, ExitStack, closing, contextmanager, nullcontext
-from datetime import UTC, datetime
+from datetime import timedelta
 from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, LiteralString, NoReturn, TypeVar
@@ -47,18 +46,6 @@ _LOOPBACK = "127.0.0.1"
 _IMAGES = {"postgres": ("postgres:18", 5432), "redis": ("valkey/valkey:9", 6379)}
 _CONTAINER_SECONDS = 60.0  # container startup timeout
 _CONNECT_SECONDS = 10
-_CLOCK_ERROR_SECONDS = 2.0  # the system reports its boot time in whole seconds
-#: The waiting retries, and the times of jobs that have passed by only one of the test's clock and the server's.
-_CLOCK_DEPENDENT: LiteralString = """
-    SELECT 'the ' || option || ' of job ' || type
-    FROM (SELECT type, headers FROM {outbox}.outbox UNION ALL SELECT type, headers FROM {outbox}.outbox_delayed) job,
-        (VALUES ('run_at', %(run_at)s), ('expires', %(expires)s)) AS options (option, header)
-    WHERE ((headers ->> header)::timestamptz <= %(now)s) <> ((headers ->> header)::timestamptz <= now())
-    UNION
-    SELECT 'a retry of consumer ' || consumer FROM {consumer}.message_failures
-    WHERE reason = 'failed' AND next_attempt_at > now()
-    ORDER BY 1
-"""
 
 
 # --- public fixtures -----------------------------------------------------------------------------------------------
@@ -75,8 +62,12 @@ def outbox_prepare() -> Callable[[sqlalchemy.Engine], object]:
 
 
 @pytest.fixture
-def outbox_database_url(outbox_postgres_url: str, _outbox_template: str) -> Iterator[str]:
+def outbox_database_url(
+    request: pytest.FixtureRequest, outbox_postgres_url: str, _outbox_template: str
+) -> Iterator[str]:
     """The psycopg URL of a per-test database with the outbox, consumer and `outbox_prepare` tables."""
+    if "outbox_run" in request.fixturenames:  # another fixture may record events before that one is set up
+        request.getfixturevalue("_outbox_test_clock")
     with new_database(outbox_postgres_url, template=_outbox_template) as url:
         yield url
 
@@ -110,94 +101,65 @@ def outbox_events(request: pytest.FixtureRequest) -> Iterator[CapturedEvents]:
 
 
 @pytest.fixture
-def outbox_run(outbox_database_url: str, outbox_redis_url: str, outbox_key_prefix: str) -> Callable[..., Counter[str]]:
+def outbox_run(
+    outbox_database_url: str,
+    outbox_redis_url: str,
+    outbox_key_prefix: str,
+    _outbox_find_database: Callable[[str], str | None],
+    _outbox_test_clock: None,
+) -> Iterator[Callable[..., Counter[str]]]:
     """``outbox_run(*consumers)`` publishes recorded events and processes due ones with a real relay and worker.
 
-    It returns counts per outcome, such as ``{"applied": 2, "duplicate": 1}``. Call it again for events that become due
-    later. Settings other than the URLs, key prefix and blocking time come from the environment. In an async test,
-    call it without ``await``. Schedules add no jobs, because the outcome would depend on the clock.
+    With ``follow=True``, it also delivers the events and jobs that handlers record, until none is left. It raises
+    `AssertionError` if they never end. ``advance=timedelta(…)`` does the same while that much time passes for delayed
+    events, delayed jobs and retries. Schedules add no jobs, because the outcome would depend on the time of day.
 
-    The servers' clocks decide what is due. If the test has set another time, and that could change the outcome, the
-    call issues a `RuntimeWarning`.
+    It returns counts per outcome, such as ``{"applied": 2, "duplicate": 1}``. Settings other than the URLs, key prefix,
+    concurrency and blocking time come from the environment. In an async test, call it without ``await``.
+    During the test, `consumer.jobs.cancel_job` uses the same servers.
+
+    The servers' clocks decide when jobs and retries are due. If the test has set another time, and that could change the
+    outcome, the call issues a `RuntimeWarning`.
     """
+    from concurrent.futures import ThreadPoolExecutor
+    from contextvars import copy_context
+    from unittest.mock import patch
 
-    def run(*consumers: Consumer) -> Counter[str]:
-        from concurrent.futures import ThreadPoolExecutor
-        from contextvars import copy_context
+    from consumer.handlers.enqueueing import running_loop
+    from consumer.testing.clocks import warn_about_test_clock
+    from consumer.testing.conversation import Conversation
+    from consumer.testing.delays import Delays
+    from consumer.testing.events import check_advance
+    from consumer.testing.servers import Servers
 
-        from consumer.handlers.enqueueing import running_loop
+    servers = Servers(outbox_database_url, outbox_redis_url, outbox_key_prefix, _outbox_find_database)
+    delays = Delays(servers)
 
-        _warn_about_test_clock(outbox_database_url)
+    def run(*consumers: Consumer, follow: bool = False, advance: timedelta | None = None) -> Counter[str]:
+        check_advance(advance)
+        for consumer in consumers:
+            servers.add_database(consumer)
+        warn_about_test_clock(servers, delays.advanced + (advance or timedelta(0)))
+        conversation = Conversation(servers, delays, consumers)
+        converse = partial(conversation.run, follow=follow, advance=advance)
         if running_loop():  # async handlers need their own event loop, and Django's ORM refuses to run inside one
             with ThreadPoolExecutor(1) as pool:
-                return pool.submit(copy_context().run, process, consumers).result()
-        return process(consumers)
+                pool.submit(copy_context().run, converse).result()
+        else:
+            converse()
+        return conversation.outcomes
 
-    def process(consumers: tuple[Consumer, ...]) -> Counter[str]:
-        from unittest.mock import patch
-
-        from consumer.settings import ConsumerSettings
-        from consumer.worker import Worker
-        from outbox.relay import Relay
-        from outbox.settings import RelaySettings
-
-        where: dict[str, Any] = {
-            "database_url": outbox_database_url, "redis_url": outbox_redis_url, "key_prefix": outbox_key_prefix,
-        }  # fmt: skip
-        with closing(Relay(RelaySettings(**where, **_schema_field("OUTBOX_SCHEMA")))) as relay:
-            relay.run_once()
-        ended: Counter[str] = Counter()
-        for consumer in consumers:
-            # The stream has the test's events. "latest" would skip them, and "earliest" would wait for a relay.
-            start = None if consumer.start in ("latest", "earliest") else consumer.start
-            with patch.multiple(consumer, schedules=[], start=start):
-                worker = Worker(
-                    consumer, ConsumerSettings(**where, **_schema_field("CONSUMER_SCHEMA"), block_seconds=0.01)
-                )
-            with closing(worker), patch.object(consumer, "start", start):
-                while counts := worker.run_once():
-                    ended.update({str(outcome): number for outcome, number in counts.items()})
-        return ended
-
-    return run
+    with patch("consumer.jobs._overrides", servers.consumer_fields):
+        yield run
 
 
-def _schema_field(variable: str) -> dict[str, Any]:
-    """Return the schema that the application's calls use, if it is stated. Django's setting may state it."""
-    from outbox.settings.application import stated_schema
+@pytest.fixture
+def _outbox_test_clock(outbox_postgres_url: str) -> Iterator[None]:
+    """Give each delayed event the delay that it has by the test's clock, which may be frozen at another time."""
+    from consumer.testing.clocks import keeping_delays
 
-    name = stated_schema(variable)
-    return {"schema_name": name} if name else {}
-
-
-def _warn_about_test_clock(url: str) -> None:
-    """Warn if the test has changed this process's time, and has recorded work that depends on the time."""
-    import psutil
-    import psycopg
-    from psycopg import sql
-
-    from consumer.ledger.admission import EXPIRES
-    from outbox import clock
-    from outbox.envelope.validation import RUN_AT
-    from outbox.settings.application import configured_schema
-
-    system_seconds = psutil.boot_time() + clock.since_boot()
-    now = datetime.now(UTC)
-    if abs(now.timestamp() - system_seconds) < _CLOCK_ERROR_SECONDS:
-        return
-    query = sql.SQL(_CLOCK_DEPENDENT).format(
-        outbox=sql.Identifier(configured_schema("OUTBOX_SCHEMA")),
-        consumer=sql.Identifier(configured_schema("CONSUMER_SCHEMA")),
-    )
-    with psycopg.connect(url) as connection:
-        affected = [text for (text,) in connection.execute(query, {"now": now, "run_at": RUN_AT, "expires": EXPIRES})]
-    if affected:
-        warnings.warn(
-            f"the test's time is {now:%Y-%m-%d %H:%M:%S} UTC, but the servers use the real time for "
-            f"{', '.join(affected)}; use the real time in this test, or a Rehearsal, which does not wait",
-            RuntimeWarning,
-            stacklevel=3,
-        )
+    with keeping_delays(outbox_postgres_url):
+        yield
 
 
 # --- servers -------------------------------------------------------------------------------------------------------
@@ -256,6 +218,25 @@ def _outbox_template(outbox_postgres_url: str, outbox_prepare: Callable[[sqlalch
         except ObjectInUse:
             pytest.fail("outbox_prepare left a connection open: a database cannot be cloned while it has connections")
         yield name
+
+
+@pytest.fixture(scope="session")
+def _outbox_find_database(outbox_postgres_url: str) -> Callable[[str], str | None]:
+    """A function that returns the URL of a database by its name, if it was created on the server during this run."""
+    import psycopg
+
+    def names() -> set[str]:
+        with psycopg.connect(outbox_postgres_url) as connection:
+            return {name for (name,) in connection.execute("SELECT datname::text FROM pg_database")}
+
+    existing = names()
+
+    def find(name: str) -> str | None:
+        if name in existing or name not in names():
+            return None
+        return _with_database(outbox_postgres_url, name)
+
+    return find
 
 
 @contextmanager

@@ -13,6 +13,13 @@ immediately. To test against PostgreSQL or with concurrent workers, use the pyte
 * `ledger`: the in-memory ledger.
 * `recording`: reads back the events that handlers record.
 * `results`: collects and checks the results.
+
+The fixture ``outbox_run`` uses real servers instead:
+
+* `conversation`: runs relays and workers until no work is left.
+* `delays`: lets time pass for delayed events, delayed jobs and retries.
+* `clocks`: supports tests that set their own clock.
+* `servers`: the test's databases, and the settings that reach them.
 """
 
 from consumer.testing.eager_tasks import eager

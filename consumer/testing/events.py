@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import json
-from datetime import UTC, datetime
+from datetime import UTC, datetime, timedelta
 from typing import Any
 
 from outbox.envelope import Envelope, Event, decode, wire
@@ -38,6 +38,16 @@ def _check_matches(event: Event, declaration: EventType) -> None:
         raise InvalidEvent("topic", f"is {event.topic!r}, so a handler of {declaration!r} would not receive the event")
     if event.type != declaration.type:
         raise InvalidEvent("type", f"is {event.type!r}, so a handler of {declaration!r} would not receive the event")
+
+
+def check_advance(advance: object) -> None:
+    """Raise TypeError or ValueError unless `advance` is None or a duration."""
+    if advance is None:
+        return
+    if not isinstance(advance, timedelta):
+        raise TypeError(f"advance must be a timedelta, such as timedelta(minutes=15), got {type(advance).__name__}")
+    if advance < timedelta(0):
+        raise ValueError(f"advance must not be negative, got {advance.total_seconds():g} seconds")
 
 
 def stream_fields(event: Event) -> dict[bytes, bytes]:

@@ -12,7 +12,7 @@ from outbox.postgres.schema import COLUMNS
 
 def event_from_row(values: tuple[Any, ...]) -> Event:
     """Reconstruct an event from its outbox row."""
-    row = dict(zip(COLUMNS, values, strict=True))
+    row = dict(zip((*COLUMNS, "run_at"), values, strict=False))  # only a delayed event has the last
     data, event_id, headers = row.pop("data"), row.pop("event_id"), dict(row.pop("headers") or {})
     payload = data if row["content_type"] else decode_json(data)
     if is_queue(topic := row.pop("topic")):

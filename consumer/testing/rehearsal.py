@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 import random
+import uuid
 import warnings
 from collections import Counter, defaultdict, deque
 from collections.abc import Callable, Iterable, Sequence
-from dataclasses import replace
+from dataclasses import dataclass, replace
+from datetime import UTC, datetime, timedelta
 from typing import Any, Self, cast
 
 from consumer.handlers import Consumer
@@ -24,16 +26,26 @@ from consumer.processing.lending.adapters.sqlalchemy_listeners import install_li
 from consumer.processing.outcomes import Item, Outcome
 from consumer.processing.recovery import Recovery
 from consumer.processing.runner import Callbacks, Steps, UnitRunner
-from consumer.testing.events import stream_fields
+from consumer.testing.events import check_advance, stream_fields
 from consumer.testing.ledger import MemoryLedger
 from consumer.testing.results import Result, ResultReporter, Unfinished, raise_failures
 from consumer.testing.transactions import RehearsalTransactions
-from outbox.envelope import Event, is_queue
+from outbox.envelope import Event, decode, is_queue
+from outbox.envelope.events import delayed_until
 from outbox.text.spelling import closest_name
 from outbox.transport import Delivery
 from outbox.transport.naming import qualified, queue_of
 
 _SEEDS = 2**32
+
+
+@dataclass(frozen=True, slots=True)
+class _Entry:
+    """An event as a relay would publish it. Each delivery of it has the same default time."""
+
+    topic: str
+    fields: dict[bytes, bytes]
+    outbox: str | None
 
 
 class Rehearsal:
@@ -66,6 +78,7 @@ class Rehearsal:
         recovery = Recovery(consumer, LockWait(0), self._reporter)
         self._steps = Steps(consumer, bookkeeper, barrier, recovery, self._reporter)
         self._receipts = 0
+        self._delayed: dict[tuple[str, uuid.UUID], tuple[datetime, _Entry]] = {}  # by topic and ID, with the due time
         self._lifespan = LifespanUser(consumer)
 
     def __enter__(self) -> Self:
@@ -83,8 +96,12 @@ class Rehearsal:
         seed: int | None = None,
         strict: bool = True,
         outbox: str | None = None,
+        advance: timedelta | None = None,
     ) -> Result:
-        """Deliver events or jobs, and retry waiting events that can now run. Delayed jobs run immediately.
+        """Deliver events or jobs, and retry waiting events that can now run.
+
+        A delayed event waits in the rehearsal until it is due, and then follows the others. Delayed jobs run
+        immediately.
 
         As in production, the consumer receives only those of its own topics or queues. Within
         `outbox.context.bind`, the events carry its values, as if they had been recorded there.
@@ -97,17 +114,19 @@ class Rehearsal:
             seed: A seed printed by an earlier call, to reproduce its order.
             strict: Raise for handler errors and events that cannot be applied. If False, inspect the result instead.
             outbox: The value of `Envelope.outbox`.
+            advance: The time that passes for the delayed events of this call and of earlier ones.
 
         Raises:
             Exception: The first handler error, after all events have been delivered.
             AssertionError: An event was dead-lettered, has no handler, or has a version but no stated order; or its
                 topic or queue seems to be a mistake.
         """
+        check_advance(advance)
         events = self._own(events, strict)
         result = Result(random.SystemRandom().randrange(_SEEDS) if seed is None else seed)
         rng = random.Random(result.seed)
-        entries = [(event.topic, stream_fields(event)) for event in events]  # each copy has the same default time
-        left = [self._delivery(topic, fields, outbox) for topic, fields in entries * times]
+        entries = self._hold_delayed(events, outbox)
+        left = [self._delivery(entry) for entry in entries * times]
         if shuffled:
             print(f"consumer.testing: delivery order uses seed={result.seed}")  # pytest shows it on failure
             left = self._shuffled(left, rng)
@@ -119,6 +138,11 @@ class Rehearsal:
                 self._process(left[:size])
                 left = left[size:]
                 self._run_waiting([], tried)
+            for entry in self._release_due(advance or timedelta(0)):
+                self._process([self._delivery(entry) for _ in range(times)])
+                self._run_waiting([], tried)
+        for _, entry in self._delayed.values():
+            result.waiting.append(Unfinished(decode(entry.topic, entry.fields, 1, entry.outbox), "delayed"))
         for wait in self._ledger.retries.scheduled.values():
             assert wait.event is not None
             is_postponed = wait.error_class == POSTPONED
@@ -128,7 +152,7 @@ class Rehearsal:
         return result
 
     def _own(self, events: Sequence[Event], strict: bool) -> tuple[Event, ...]:
-        """Return the events that the consumer reads. Report another if skipping it could hide a mistake."""
+        """Return the events that the consumer reads. Report another if its topic seems to be misspelled."""
         consumer = self._consumer
         own = tuple(event for event in events if event.topic in consumer.topics)
         names = [queue_of(topic) for topic in consumer.topics]
@@ -137,9 +161,9 @@ class Rehearsal:
                 continue
             name = queue_of(event.topic)
             near = closest_name(name, names)
-            if not own or (near and consumer.handler(event.type)):
+            if near and consumer.handler(event.type):
                 kind, own_kind = ("queue" if is_queue(each) else "topic" for each in (event.topic, consumer.topics[0]))
-                hint = f"did you mean {own_kind} {near!r}?" if near else f"its {own_kind}s are: {', '.join(names)}"
+                hint = f"did you mean {own_kind} {near!r}?"
                 problem = (
                     f"{event.type} is not delivered: consumer {consumer.name} does not read {kind} {name!r}; {hint}"
                 )
@@ -148,11 +172,34 @@ class Rehearsal:
                 warnings.warn(problem, stacklevel=3)
         return own
 
-    def _delivery(self, topic: str, fields: dict[bytes, bytes], outbox: str | None) -> Delivery:
+    def _hold_delayed(self, events: Sequence[Event], outbox: str | None) -> list[_Entry]:
+        """Keep the delayed events for `_release_due`, and return the others."""
+        immediate = []
+        for event in events:
+            entry = _Entry(event.topic, stream_fields(event), outbox)
+            if due_at := delayed_until(event):
+                self._delayed.setdefault((event.topic, event.id), (due_at, entry))
+            else:
+                immediate.append(entry)
+        return immediate
+
+    def _release_due(self, advance: timedelta) -> list[_Entry]:
+        """Shorten every delay, and remove and return the due events in the order of their due times."""
+        now = datetime.now(UTC)
+        due = []
+        for key, (due_at, entry) in sorted(self._delayed.items(), key=lambda item: item[1][0]):
+            if due_at - now <= advance:
+                del self._delayed[key]
+                due.append(entry)
+            else:
+                self._delayed[key] = due_at - advance, entry
+        return due
+
+    def _delivery(self, entry: _Entry) -> Delivery:
         """Publish in the order of the versions, because a test may create an older event after a newer one."""
         self._receipts += 1
-        version = int(fields.get(b"version", 0))
-        return Delivery(qualified(topic, outbox), f"{version}-{self._receipts}", fields)
+        version = int(entry.fields.get(b"version", 0))
+        return Delivery(qualified(entry.topic, entry.outbox), f"{version}-{self._receipts}", entry.fields)
 
     def _shuffled(self, deliveries: Sequence[Delivery], rng: random.Random) -> list[Delivery]:
         """Shuffle, then fill the places of each key in reverse order, but keep the order of `Order.KEY` deliveries.

@@ -29,7 +29,8 @@ class Unfinished:
 
     Attributes:
         reason: As in ``dead_letters`` (``rejected``, ``attempts``, ``no_key``, …) or ``message_failures`` (``failed``,
-            ``no_handler``, ``no_order``, ``gap``, ``key_blocked``), or ``postponed`` after `RetryLater`.
+            ``no_handler``, ``no_order``, ``gap``, ``key_blocked``), ``postponed`` after `RetryLater`, or
+            ``delayed`` before its ``run_at``.
         error: The error message.
     """
 
@@ -47,7 +48,7 @@ class Result:
         deliveries: Deliveries and retries, counted by outcome.
         failures: Every failure of a handler or the `on_dead` callback.
         dead: Dead-lettered events.
-        waiting: Events still waiting for a handler or its order, an earlier version or a retry.
+        waiting: Events still waiting for a handler or its order, an earlier version, a retry or their ``run_at``.
         recorded: Events that handlers recorded with `outbox.record` through SQLAlchemy, in committed transactions. Jobs
             appear as `outbox.Job`.
         returned: Job results by job ID.
@@ -113,7 +114,7 @@ def raise_failures(result: Result) -> None:
         raise failure.error
     for some, what in ((result.dead, "was dead-lettered"), (result.waiting, "waits")):
         for each in some:
-            is_expected = each.reason in ("gap", "postponed", "key_blocked")
+            is_expected = each.reason in ("gap", "postponed", "key_blocked", "delayed")
             if not is_expected and result.outcome(each.event):  # skip events left from earlier calls
                 error = f" ({each.error})" if each.error else ""
                 raise AssertionError(f"{each.event.type} {each.event.id} {what}: {each.reason}{error}; {hint}")

@@ -31,7 +31,6 @@ def test_each_consumer_receives_its_own_part_of_a_capture():
         (loyalty, [event("orders"), event("odrers")], "topic 'odrers'; did you mean topic 'orders'"),
         (mailer, [Job(queue="mails", type="receipt", payload={})], "queue 'mails'; did you mean queue 'mail'"),
         (mailer, [event("mail", "receipt")], "topic 'mail'; did you mean queue 'mail'"),
-        (loyalty, [event("test")], "topic 'test'; its topics are: orders"),
     ],
 )
 def test_likely_mistake_is_named(consumer, events, message):
@@ -40,6 +39,11 @@ def test_likely_mistake_is_named(consumer, events, message):
     with pytest.warns(UserWarning, match=message) as caught:
         assert Rehearsal(consumer).deliver(*events, strict=False).outcome(events[-1]) is None
     assert caught[0].filename == __file__
+
+
+def test_other_topics_are_skipped_even_if_no_event_remains():
+    assert not Rehearsal(loyalty).deliver(event("payments"), Job(queue="mail", type="receipt", payload={})).outcomes
+    assert not Rehearsal(mailer).deliver(event("orders")).outcomes
 
 
 def test_no_events_and_ignored_types_are_no_mistake():

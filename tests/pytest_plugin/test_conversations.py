@@ -1,0 +1,233 @@
+"""`outbox_run` follows what handlers record, and lets time pass."""
+
+import asyncio
+from contextlib import ExitStack
+from datetime import UTC, datetime, timedelta
+
+import freezegun
+import pytest
+import time_machine
+from sqlalchemy import text
+from sqlalchemy.ext.asyncio import create_async_engine
+from sqlalchemy.pool import NullPool
+
+from consumer import Consumer, Order, Retry, RetryLater
+from consumer.jobs import cancel_job
+from consumer.testing import conversation
+from outbox import Event, Job, record, record_async
+from outbox.errors import SettingsError
+from pytest_outbox import _engine, new_database
+
+pytestmark = [pytest.mark.long, pytest.mark.filterwarnings("error:the test's time")]
+
+MINUTE = timedelta(minutes=1)
+
+
+def event(payload, run_at=None, topic="a"):
+    return Event(topic=topic, type="step", key="k", payload=payload, run_at=run_at)
+
+
+def job(payload, run_at=None):
+    return Job(queue="q", type="step", payload=payload, run_at=run_at)
+
+
+def commit(engine, *events):
+    with engine.begin() as connection:
+        record(connection, *events)
+
+
+class Services:
+    """Consumers of the topics a and b and the queue q. Each records what `replies` returns for a payload."""
+
+    def __init__(self, databases=(None, None, None), order=Order.ANY):
+        self.seen = []
+        self.replies = lambda payload: []
+        self.a = Consumer("a", topics=["a"], database=databases[0])
+        self.b = Consumer("b", topics=["b"], database=databases[1])
+        self.q = Consumer("q", queues=["q"], database=databases[2])
+        self.all = self.a, self.b, self.q
+        self.a.on("step", order=order)(self.handle)
+        self.b.on("step", order=order)(self.handle)
+        self.q.job("step", transaction=True)(self.handle)
+
+    def handle(self, event, session):
+        self.seen.append(event.payload)
+        for reply in self.replies(event.payload):
+            record(session, reply)
+
+
+@pytest.fixture
+def services():
+    return Services()
+
+
+@pytest.mark.parametrize("order", [Order.ANY, Order.KEY])
+def test_follow_delivers_every_round_and_counts_them(outbox_engine, outbox_run, order):
+    services = Services(order=order)
+    replies = {1: [event(2, topic="b")], 2: [job(3)], 3: [event(4, timedelta(0))], 4: [event(5, MINUTE)]}
+    services.replies = lambda number: replies[number]
+    commit(outbox_engine, event(1))
+    assert outbox_run(*services.all) == {"applied": 1}
+    assert outbox_run(*services.all, services.a, follow=True) == {"applied": 3}
+    assert services.seen == [1, 2, 3, 4]
+
+
+def test_lifespan_runs_once_per_call(outbox_engine, outbox_run, services):
+    @services.a.lifespan
+    def lifespan():
+        services.seen.append("start")
+        yield
+        services.seen.append("end")
+
+    commit(outbox_engine, event(1, MINUTE))
+    outbox_run(services.a, advance=MINUTE)
+    assert services.seen == ["start", 1, "end"]
+
+
+@pytest.mark.parametrize("run_at", [None, timedelta(0)], ids=["immediate", "due"])
+def test_conversation_may_reach_the_limit_but_not_pass_it(outbox_engine, outbox_run, services, monkeypatch, run_at):
+    monkeypatch.setattr(conversation, "MAX_ROUNDS", 6)
+    services.replies = lambda left: [event(left - 1, run_at)] if left > 1 else []
+    commit(outbox_engine, event(6))
+    assert outbox_run(services.a, follow=True) == {"applied": 6}
+    commit(outbox_engine, event(7))
+    with pytest.raises(AssertionError, match=r"does not end.* 6 rounds.*step on a"):
+        outbox_run(services.a, follow=True)
+
+
+def test_only_the_handlers_events_count_towards_the_limit(outbox_engine, outbox_run, services, monkeypatch):
+    monkeypatch.setattr(conversation, "MAX_EVENTS", 20)
+    commit(outbox_engine, *(event(0) for _ in range(30)))
+    assert outbox_run(services.a, follow=True) == {"applied": 30}
+    services.replies = lambda _: [event(0), event(0)]
+    commit(outbox_engine, event(0))
+    with pytest.raises(AssertionError, match="more than 20 events"):
+        outbox_run(services.a, follow=True)
+
+
+def test_handler_that_always_postpones_is_reported(outbox_engine, outbox_run, services, monkeypatch):
+    def postpone(payload):
+        raise RetryLater(0)
+
+    monkeypatch.setattr(conversation, "MAX_ROUNDS", 3)
+    services.replies = postpone
+    commit(outbox_engine, event(1))
+    with pytest.raises(AssertionError, match="does not end"):
+        outbox_run(services.a, follow=True)
+
+
+def test_advances_add_up_even_while_the_consumer_does_not_run(outbox_engine, outbox_run, services):
+    at = datetime.now(UTC) + 180 * MINUTE  # the relay copies such a job to PostgreSQL
+    commit(outbox_engine, event("event", at), job("job", at))
+    assert outbox_run(*services.all, advance=100 * MINUTE) == {}
+    assert outbox_run(advance=79 * MINUTE) == {}
+    assert outbox_run(*services.all) == {}
+    assert outbox_run(*services.all, advance=MINUTE) == {"applied": 2}
+    assert outbox_run(*services.all, advance=200 * MINUTE) == {}
+
+
+def test_work_runs_in_the_order_of_its_due_times(outbox_engine, outbox_run, services):
+    replies = {
+        "10": lambda: [event("10 reply", topic="b"), job("25", 15 * MINUTE)],
+        "25": lambda: [event("40", 15 * MINUTE), event("41", 16 * MINUTE)],
+    }
+    services.replies = lambda name: replies.get(name, list)()
+    commit(outbox_engine, event("30", 30 * MINUTE), job("20", 20 * MINUTE), event("10", 10 * MINUTE, topic="b"))
+    assert outbox_run(*services.all, advance=40 * MINUTE) == {"applied": 6}
+    assert services.seen == ["10", "10 reply", "20", "25", "30", "40"]
+
+    commit(outbox_engine, event("45", 5 * MINUTE))
+    outbox_run(*services.all, advance=4 * MINUTE)
+    assert services.seen[6:] == ["41"]
+
+
+def test_advance_runs_retries_but_no_schedules(outbox_engine, outbox_run):
+    app = Consumer("app", queues=["q"])
+    errors = [RetryLater(3600), ConnectionError()]
+    app.periodic(every=MINUTE)(lambda: errors.append(ValueError()))
+
+    @app.job("step", retry=Retry(first_seconds=60))
+    def fail(job):
+        if errors:
+            raise errors.pop(0)
+
+    commit(outbox_engine, job(1))
+    assert outbox_run(app, advance=50 * MINUTE) == {"retry": 1}
+    assert outbox_run(app, advance=50 * MINUTE) == {"retry": 1, "applied": 1}
+
+
+@pytest.mark.parametrize("year", [2001, 2101])
+@pytest.mark.parametrize("freeze", [freezegun.freeze_time, time_machine.travel], ids=["freezegun", "time_machine"])
+def test_delay_of_an_event_is_measured_by_the_tests_clock(outbox_engine, outbox_run, services, freeze, year):
+    start = datetime(year, 3, 1, tzinfo=UTC)
+    services.replies = lambda name: [event("second", 10 * MINUTE)] if name == "first" else []
+    with freeze(start):
+        commit(outbox_engine, event("first", start + 15 * MINUTE))
+        assert outbox_run(services.a, advance=14 * MINUTE) == {}
+    with freeze(start + 15 * MINUTE):
+        assert outbox_run(services.a, advance=10 * MINUTE) == {"applied": 1}
+        assert outbox_run(services.a, advance=MINUTE) == {"applied": 1}
+
+
+def test_job_that_only_the_tests_clock_makes_due_is_reported(outbox_engine, outbox_run, services):
+    with time_machine.travel(datetime(2101, 3, 1, tzinfo=UTC)):
+        commit(outbox_engine, job(1, MINUTE))
+        with pytest.warns(RuntimeWarning, match="the run_at of job step"):
+            outbox_run(services.q, advance=2 * MINUTE)
+
+
+@pytest.mark.parametrize(("advance", "error"), [(60, TypeError), (-MINUTE, ValueError)])
+def test_bad_advance_is_refused(outbox_run, advance, error):
+    with pytest.raises(error, match="advance must"):
+        outbox_run(advance=advance)
+
+
+def test_async_test_follows_async_handlers(outbox_engine, outbox_run):
+    engine = create_async_engine(outbox_engine.url, poolclass=NullPool)
+    app = Consumer("a", topics=["a"], database=engine)
+
+    @app.on("step")
+    async def count_down(received, session):
+        if received.payload:
+            await record_async(session, event(received.payload - 1, MINUTE))
+
+    async def scenario():
+        async with engine.begin() as connection:
+            await record_async(connection, event(2))
+        return outbox_run(app, advance=2 * MINUTE)
+
+    assert asyncio.run(scenario()) == {"applied": 3}
+
+
+@pytest.fixture
+def engines(outbox_postgres_url, _outbox_template):
+    with ExitStack() as stack:
+        urls = [stack.enter_context(new_database(outbox_postgres_url, template=_outbox_template)) for _ in range(3)]
+        yield [_engine(url, poolclass=NullPool) for url in urls]
+
+
+def test_each_service_may_have_a_database(engines, outbox_run):
+    services = Services(engines)
+    replies = {1: lambda: [event(2, topic="b")], 2: lambda: [job(3, MINUTE)], 3: lambda: [event(4, MINUTE)]}
+    services.replies = lambda number: replies.get(number, list)()
+    commit(engines[0], event(1))
+    assert outbox_run(services.a) == {"applied": 1}
+    assert outbox_run(*services.all, advance=2 * MINUTE) == {"applied": 3}
+    for engine, expected in zip(engines, [2, 1, 1], strict=True):
+        with engine.connect() as connection:
+            assert connection.scalar(text("SELECT count(*) FROM processed_messages")) == expected
+
+
+def test_database_that_the_tests_did_not_create_is_refused(outbox_postgres_url, outbox_run):
+    services = Services([_engine(outbox_postgres_url, poolclass=NullPool)] * 3)
+    with pytest.raises(SettingsError, match="bind a sessionmaker"):
+        outbox_run(services.a, follow=True)
+
+
+def test_cancel_job_uses_the_tests_servers(outbox_engine, outbox_run, services):
+    cancelled = job("cancelled", MINUTE)
+    commit(outbox_engine, cancelled, job("kept", MINUTE))
+    outbox_run(services.q)
+    assert cancel_job(services.q, cancelled.id)
+    assert outbox_run(services.q, advance=MINUTE) == {"applied": 1}
+    assert services.seen == ["kept"]
