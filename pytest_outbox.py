@@ -118,8 +118,8 @@ def outbox_run(
     concurrency and blocking time come from the environment. In an async test, call it without ``await``.
     During the test, `consumer.jobs.cancel_job` uses the same servers.
 
-    The servers' clocks decide when jobs and retries are due. If the test has set another time, and that could change the
-    outcome, the call issues a `RuntimeWarning`.
+    The servers' clocks decide when jobs and retries are due. If the test has set another time, and that could change
+    the outcome, the call issues a `RuntimeWarning`.
     """
     from concurrent.futures import ThreadPoolExecutor
     from contextvars import copy_context

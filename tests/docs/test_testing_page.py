@@ -15,11 +15,21 @@ PAGE = (ROOT / "docs/how-to/testing.md").read_text()
 @pytest.mark.long
 def test_example_project_passes(tmp_path: Path, postgres_url: str, redis_url: str) -> None:
     files = dict(re.findall(r"<!-- file: (\S+) -->\n```python\n(.*?)```", PAGE, re.DOTALL))
-    tested = ("producer", "tasks", "reminders", "handlers", "end_to_end", "context", "engine")
+    tested = (
+        "producer",
+        "tasks",
+        "reminders",
+        "handlers",
+        "end_to_end",
+        "context",
+        "engine",
+        "conversation",
+        "databases",
+    )
     assert files.keys() == {"myapp.py", "conftest.py", *(f"test_{name}.py" for name in tested)}
     assert PAGE.count("```python") == len(files)
     status, output = run_pytest(tmp_path, files=files, DATABASE_URL=postgres_url, REDIS_URL=redis_url)
-    assert (status, "7 passed" in output) == (0, True), output
+    assert (status, "9 passed" in output) == (0, True), output
 
 
 _ASYNC_ENGINE = """

@@ -17,6 +17,7 @@ from consumer.testing import conversation
 from outbox import Event, Job, record, record_async
 from outbox.errors import SettingsError
 from pytest_outbox import _engine, new_database
+from tests.support.user_project import run_pytest
 
 pytestmark = [pytest.mark.long, pytest.mark.filterwarnings("error:the test's time")]
 
@@ -231,3 +232,69 @@ def test_cancel_job_uses_the_tests_servers(outbox_engine, outbox_run, services):
     assert cancel_job(services.q, cancelled.id)
     assert outbox_run(services.q, advance=MINUTE) == {"applied": 1}
     assert services.seen == ["kept"]
+
+
+@pytest.mark.parametrize("is_shared", [True, False], ids=["shared database", "own databases"])
+def test_consumer_that_runs_later_receives_what_others_have_finished(engines, outbox_engine, outbox_run, is_shared):
+    if is_shared:
+        engines = [outbox_engine] * 2
+    early = Services([engines[0]] * 3)
+    late = Consumer("late", topics=["a"], database=engines[1])
+    seen = []
+    late.on("step")(lambda event: seen.append(event.payload))
+    early.replies = lambda number: [event(number + 1, MINUTE)] if number < 3 else []
+    commit(engines[0], event(1))
+    assert outbox_run(early.a, advance=3 * MINUTE) == {"applied": 3}
+    outbox_run(early.a, late, follow=True)
+    assert seen == [1, 2, 3]
+
+
+_DJANGO = """
+from datetime import timedelta
+import django, pytest
+from django.conf import settings
+from django.db import connection, transaction
+from psycopg.conninfo import conninfo_to_dict
+from consumer import Consumer
+from outbox import Event, record
+
+settings.configure(DATABASES={"default": {"ENGINE": "django.db.backends.postgresql"}})
+django.setup()
+orders = Consumer("orders", topics=["orders"], database="default")
+
+@orders.on("placed")
+def set_deadline(event):
+    record(connection, Event(topic="orders", type="overdue", payload={}, run_at=timedelta(minutes=15)))
+
+orders.on("overdue")(lambda event: None)
+
+@pytest.fixture
+def placed(outbox_database_url):
+    options = conninfo_to_dict(outbox_database_url)
+    connection.settings_dict.update(NAME=options.pop("dbname"), OPTIONS=options)
+    with transaction.atomic():
+        record(connection, Event(topic="orders", type="placed", payload={}))
+    yield
+    connection.close()
+
+@pytest.mark.parametrize("minutes", [10, 10, 15])
+def test_deadline(placed, outbox_run, minutes):
+    assert outbox_run(orders, advance=timedelta(minutes=minutes)) == {"applied": 2 if minutes == 15 else 1}
+
+def test_flush_removes_delayed_events(placed, outbox_run):
+    from django.core.management import call_command
+    from django.test.utils import setup_test_environment
+
+    setup_test_environment()
+    outbox_run(orders)
+    count = "SELECT count(*) FROM outbox_delayed"
+    assert connection.cursor().execute(count).fetchone() == (1,)
+    call_command("flush", interactive=False)
+    assert connection.cursor().execute(count).fetchone() == (0,)
+"""
+
+
+def test_django_tests_share_no_time_and_no_delayed_events(tmp_path, postgres_url, redis_url):
+    files = {"test_shop.py": _DJANGO}
+    status, output = run_pytest(tmp_path, files=files, DATABASE_URL=postgres_url, REDIS_URL=redis_url)
+    assert (status, "4 passed" in output) == (0, True), output
