@@ -60,7 +60,7 @@ def resync(
         raise WrongCommandLine("--json: cannot prompt for confirmation; add --check or --yes")
     consumer = load_or_report(target)
     if not consumer.copies:
-        raise SettingsError(f'consumer {consumer.name} keeps no copy; for keep_copy, see "Two services" in the manual')
+        raise SettingsError(f'consumer {consumer.name} keeps no copy; for keep_copy, see "Copy a table" in the manual')
     settings = load_settings(schema, **default_settings([consumer]))
     with opened(consumer, settings) as resyncer:
         tables = {copy: resyncer.tables.get(copy, copy.table) for copy in consumer.copies}

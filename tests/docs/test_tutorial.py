@@ -1,4 +1,4 @@
-"""Check the distributions, and run the tutorial and the guide to two services verbatim."""
+"""Check the distributions, and run the tutorial and the guides that connect services verbatim."""
 
 from __future__ import annotations
 
@@ -16,11 +16,13 @@ from pathlib import Path
 import pytest
 
 from tests.support.paths import ROOT
+from tests.support.probing import free_port
 from tests.support.terminal import environment as checkout_environment
 from tests.support.terminal import terminal, wait_for_startup
 
 PAGE = ROOT / "docs/tutorial.md"
 TWO_SERVICES = ROOT / "docs/how-to/two-services.md"
+SEVERAL_SERVICES = ROOT / "docs/how-to/several-services.md"
 BLOCK = re.compile(r"(?:<!-- (\w+): (\S+) -->\n)?```(console|python)\n(.*?)```", re.DOTALL)
 #: Output that varies between runs.
 VARIABLE = re.compile(
@@ -28,7 +30,9 @@ VARIABLE = re.compile(
     r"|(?:(?<=revision outbox_)|(?<=revision consumer_)|(?<=version above ))\d+"
 )
 COMMAND_AND_OUTPUT = re.compile(r"^\$ (.*)\n((?:(?!\$ ).*\n)*)", re.MULTILINE)
-READ_ONLY_COMMAND = re.compile(r'python sales\.py|"TABLE |consumer (status|dead list|reconcile)|outbox status')
+READ_ONLY_COMMAND = re.compile(
+    r'python sales\.py|"TABLE |consumer (status|dead list|reconcile)|outbox (status|trace)|orders show'
+)
 TIMEOUT_SECONDS = 60.0
 
 
@@ -169,6 +173,22 @@ def test_two_services_keep_a_copy_through_an_outage_and_repair_it(tmp_path: Path
                 if kind == "python":
                     _write(tmp_path / name, text, whole=True)
                     continue
+                for command, expected in COMMAND_AND_OUTPUT.findall(text):
+                    _assert_output(user, command, expected)
+
+
+@pytest.mark.extended  # starts two servers and three services, and waits for a deadline
+@pytest.mark.xdist_group("dev")
+def test_several_services_decide_and_trace_orders(tmp_path: Path) -> None:
+    log = tmp_path / "servers.log"
+    with terminal("exec outbox dev", tmp_path, log) as dev:
+        wait_for_startup(dev, log, "Ctrl-C")
+        postgres_port, redis_port = re.findall(r"^export .*:(\d+)/", log.read_text(), re.MULTILINE)
+        _, page = SEVERAL_SERVICES.read_text().split("## Run the services")
+        page = page.replace("25432", postgres_port).replace("26379", redis_port)
+        environment = checkout_environment() | {"GATEWAY_URL": f"http://127.0.0.1:{free_port()}"}
+        with closing(Terminal(tmp_path, environment)) as user:
+            for *_, text in BLOCK.findall(page):
                 for command, expected in COMMAND_AND_OUTPUT.findall(text):
                     _assert_output(user, command, expected)
 

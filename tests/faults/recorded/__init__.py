@@ -1,1 +1,1 @@
-"""The services of "Two services": a catalog with a recorded table, and a store that copies its prices."""
+"""The services of "Copy a table": a catalog with a recorded table, and a store that copies its prices."""
