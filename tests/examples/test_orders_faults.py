@@ -141,12 +141,12 @@ class Shop:
         """
         ledger = "SELECT event_id, outcome FROM processed_messages WHERE outcome <> 'waiting'"
         done = {name: dict(self.sql(name, ledger)) for name in SERVICES}
-        recorded = [
-            event for name in SERVICES for event in self.sql(name, "SELECT event_id AS id, type, key FROM outbox")
-        ]
-        overdue = {event.key for event in recorded if event.type == "order.overdue"}
-        waiting = [e for name in SERVICES for e in recorded if e.type in HANDLED[name] and e.id not in done[name]]
-        return self.near_deadlines <= overdue and not waiting
+        outbox = "SELECT event_id, type, key FROM outbox"
+        recorded = [event for name in SERVICES for event in self.sql(name, outbox)]
+        for name, types in HANDLED.items():
+            if any(event.type in types and event.event_id not in done[name] for event in recorded):
+                return False
+        return self.near_deadlines <= {event.key for event in recorded if event.type == "order.overdue"}
 
 
 @pytest.fixture
