@@ -26,7 +26,7 @@ SEVERAL_SERVICES = ROOT / "docs/how-to/several-services.md"
 BLOCK = re.compile(r"(?:<!-- (\w+): (\S+) -->\n)?```(console|python)\n(.*?)```", re.DOTALL)
 #: Output that varies between runs.
 VARIABLE = re.compile(
-    r"\d{4}-\d\d-\d\dT[\d:.]+(?:Z|\+00:00)|[0-9a-f]{8}(?:-[0-9a-f]{4}){3}-[0-9a-f]{12}|[\d.]+ s(?=[):]| ago)"
+    r"\d{4}-\d\d-\d\d[T ][\d:.]+(?:Z|\+00:00)|[0-9a-f]{8}(?:-[0-9a-f]{4}){3}-[0-9a-f]{12}|[\d.]+ s(?=[):]| ago)"
     r"|(?:(?<=revision outbox_)|(?<=revision consumer_)|(?<=version above ))\d+"
 )
 COMMAND_AND_OUTPUT = re.compile(r"^\$ (.*)\n((?:(?!\$ ).*\n)*)", re.MULTILINE)
