@@ -3,6 +3,7 @@
 * `entry`: the entry point. `application`: the command groups.
 * `setup`: ``migrate`` and ``roles``.
 * `services`: ``run``. `reloading`: its ``--reload`` option.
+* `cloning`: ``clone``.
 * `monitoring`: ``status`` and ``doctor``.
 * `waiting`: ``waiting``, ``retry`` and ``give-up``.
 * `pauses`: ``pause`` and ``resume``.

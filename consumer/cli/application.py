@@ -1,6 +1,18 @@
 """Assemble the ``consumer`` command from its command groups."""
 
-from consumer.cli import dead_letters, gaps, jobs, monitoring, pauses, recovery, resync, services, setup, waiting
+from consumer.cli import (
+    cloning,
+    dead_letters,
+    gaps,
+    jobs,
+    monitoring,
+    pauses,
+    recovery,
+    resync,
+    services,
+    setup,
+    waiting,
+)
 from outbox.cli.commands import create_app
 
 app = create_app(
@@ -11,7 +23,7 @@ app = create_app(
     "The manual is the docs directory of the project's repository.",
     sections={
         "Setup": (setup.migrate, setup.roles),
-        "Services": (services.run,),
+        "Services": (services.run, cloning.clone),
         "Control": (pauses.pause, pauses.resume, waiting.retry, waiting.give_up),
         "Monitoring": (monitoring.status, waiting.waiting, monitoring.doctor),
         "Recovery": (resync.resync, recovery.reconcile, recovery.adopt, recovery.forget),

@@ -17,6 +17,7 @@
 * `outboxes`: the outboxes that a consumer has found (``consumer_outboxes``).
 * `feeds`: their identities, by which a worker refuses another outbox.
 * `pauses`: consumers that an operator has paused (``consumer_pauses``).
+* `cloning`: the copy of a consumer's rows under a new name.
 * `polls`: whether a worker's periodic statements can find anything.
 * `schedules`: the progress of periodic jobs (``consumer_schedules``).
 * `schedule_runs`: the order in which their runs are leased.

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Final
 
+from consumer.ledger.cloning import PAGED, SMALL
 from outbox.postgres.roles import Privileges, Role, merge_privileges
 
 #: Privileges for consuming, excluding those that handlers need on application tables.
@@ -63,6 +64,11 @@ _OPERATING: Final[Privileges] = {
     "consumer_outboxes": "UPDATE",
     "consumer_schedules": "UPDATE",
 }
+#: `consumer clone` copies rows, and deletes those of an interrupted attempt.
+_CLONING: Final[Privileges] = {
+    **dict.fromkeys((*SMALL, *PAGED), "INSERT, DELETE"),
+    "consumer_pauses": "UPDATE",
+}
 
 #: Roles by name suffix. The relay's role reads ledger retention to compare it with its own.
 ROLES: Final[Mapping[str, Role]] = {
@@ -72,6 +78,9 @@ ROLES: Final[Mapping[str, Role]] = {
         owns="processed_messages",
     ),
     "relay": Role("reads the ledger's retention", {"consumer_retention": "SELECT"}),
-    "operator": Role("requeues and discards dead letters, cancels jobs", merge_privileges(_READING, _OPERATING)),
+    "operator": Role(
+        "requeues and discards dead letters, cancels jobs",
+        merge_privileges(_READING, merge_privileges(_OPERATING, _CLONING)),
+    ),
     "monitor": Role("has read-only access, including payloads", _READING),
 }

@@ -8,6 +8,7 @@
 * `publishers`: find the outboxes that publish a consumer's topics, and decide whether a given outbox does.
 * `resync`: compare kept copies with their sources.
 * `pauses`: pause and resume a consumer.
+* `cloning`: give a new consumer the state of a stopped one.
 * `doctor`: diagnose a consumer's servers and tables. `startup` does so for a process, and logs its handlers.
 * `checkpoint_checks`, `connection_checks`: detect a restore or copy, and too few connections.
 * `filters`: parse filters for dead letters and waiting events.

@@ -5,6 +5,7 @@ from __future__ import annotations
 from datetime import datetime
 
 from consumer.ledger import Connection, Operations
+from consumer.ledger.cloning import unfinished_clone
 from consumer.ledger.pauses import Pauses
 from outbox.errors import SettingsError
 from outbox.text.formatting import one_line, plain
@@ -31,7 +32,8 @@ def set_paused(
         paused_at: Resume only if the current pause began then.
 
     Raises:
-        SettingsError: The consumer is neither registered nor paused, or the reason is too long.
+        SettingsError: The consumer is neither registered nor paused, the reason is too long, or it is an
+            unfinished clone, which lacks ledger rows and must not be resumed.
     """
     if reason and len(reason) > MAX_REASON_LENGTH:
         raise SettingsError(f"the reason must have at most {MAX_REASON_LENGTH} characters, got {len(reason)}")
@@ -43,6 +45,8 @@ def set_paused(
         )
     if paused:
         return pauses.begin(connection, _storable(by), _storable(reason))
+    if command := unfinished_clone(operations.consumer, pauses.current(connection)):
+        raise SettingsError(f"consumer {operations.consumer} is an unfinished clone. To finish it, repeat: {command}")
     return pauses.end(connection, paused_at)
 
 

@@ -106,6 +106,12 @@ class Presence:
         [reply] = self._run(self._count(tokens))
         return {token for token, subscribers in zip(tokens, reply[1::2], strict=True) if not subscribers}
 
+    def count_subscribers(self) -> int:
+        """Return the number of the consumer's workers that are subscribed, whether or not they are announced."""
+        run_command(self._servers, self._key, (b"EXISTS", self._key))  # follows a redirection in a cluster
+        [(_, subscribers)] = self._run((b"PUBSUB", b"NUMSUB", self._key))
+        return int(subscribers)
+
     def probe(self) -> None:
         """Run the commands that workers need, without announcing one."""
         if self.subscribe() is None:

@@ -18,7 +18,7 @@ from outbox.relay.recovery.replay_writer import ReplayWriter
 from outbox.relay.snapshots.server import SnapshotServer
 from outbox.relay.streams import Streams, is_other_outbox
 from outbox.scheduler import Timer
-from outbox.store import Row
+from outbox.store import Group, Row
 from outbox.store.statements import DATA, EVENT_ID, HEADERS, TYPE
 from outbox.telemetry.repeats import Throttle
 from outbox.transport import is_queue, replay_stream, topic_of
@@ -134,6 +134,10 @@ class BackfillServer:
     def _backfill(self, channel: BackfillChannel, consumer: str, stream: str, request: BackfillRequest) -> None:
         if channel.reply_to(consumer, stream, request.id):
             return
+        if request.clone_of:
+            self._declare_clone(stream, request.clone_of, consumer)
+            channel.reply(consumer, stream, BackfillReply(request.id))
+            return
         span = BackfillRange.resolve(self._context, self._streams, self._epochs, consumer, stream, request)
         if span is None:
             return
@@ -147,6 +151,15 @@ class BackfillServer:
             reply = self._publish(span)
         if reply is not None:
             channel.reply(consumer, stream, reply)
+
+    def _declare_clone(self, stream: str, old: str, new: str) -> None:
+        """Retain events for a cloned group from where the old one is, even if Redis has lost both."""
+        connection = self._context.connect()
+        self._streams.load_groups(connection)
+        declared = self._streams.declared.get(stream, {})
+        if new not in declared:
+            self._context.store.groups.save(connection, [Group(stream, new, declared.get(old, 0))])
+            self._streams.load_groups(connection)
 
     def _list(self, channel: BackfillChannel, span: BackfillRange) -> BackfillReply | None:
         """List a page of the events that the group has acknowledged."""

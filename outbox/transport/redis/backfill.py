@@ -42,6 +42,7 @@ class BackfillRequest(msgspec.Struct, frozen=True):
             detected, if known.
         start_ms: The range excludes the batches sealed before this time (see `outbox.transport.stream.times`).
         absent_seconds: For how long the consumer had not read the stream when the gap was detected.
+        clone_of: If set, the relay only declares the consumer's group, with the progress of this group.
     """
 
     id: uuid.UUID
@@ -54,6 +55,7 @@ class BackfillRequest(msgspec.Struct, frozen=True):
     newest_batch: Number | None = None
     start_ms: Number | None = None
     absent_seconds: float = 0.0
+    clone_of: str | None = None
 
 
 class BackfillReply(msgspec.Struct, frozen=True):

@@ -4,7 +4,7 @@ Invariants:
 
 * Only publish.lua adds entries, together with the marker, and only inspect.lua and discard.lua trim them.
 * A pending entry is changed only by its owner, by a dead owner's replacement (hold.lua), or by an idle-time claim.
-* Groups are created at ID 0, so they receive entries published earlier.
+* Groups are created at ID 0, so they receive entries published earlier. Only clone.lua creates one elsewhere.
 * The invariants of `outbox.transport.redis.relayed` also apply.
 """
 
@@ -42,6 +42,7 @@ _HISTORY = Script.of("stream/marker", "stream/history")
 _FORGET = Script.of("stream/forget")
 _DISCARD = Script.of("stream/marker", "stream/discard", flags="allow-oom")
 _DROP = Script.of("stream/drop", flags="allow-oom")
+_CLONE = Script.of("stream/clone", flags="allow-oom")
 _HOLD = Script.of("stream/hold")
 #: Idle time set on released deliveries, so that any worker can claim them immediately.
 _LONG_IDLE_MS = 30 * 86_400_000
@@ -133,6 +134,11 @@ class StreamTransport(RelayedTransport):
         if isinstance(reply, TransportError) and reply.code != "WRONGTYPE":  # it is not a stream, so it has no group
             raise reply
         return bool(reply == 1)
+
+    def clone_group(self, old: str, new: str, stream: str) -> bool:
+        """Give group `new` the position and checkpoints of `old`. Return False if `old` was dropped from the stream."""
+        checkpoints = [self.checkpoints.key(group, self.namespace.qualify(stream)) for group in (old, new)]
+        return bool(self._command(stream, b"EVAL", _CLONE.text, 3, self._key(stream), *checkpoints, old, new))
 
     # --- consumer operations ---
 

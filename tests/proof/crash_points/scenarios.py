@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from dataclasses import dataclass, replace
 
-from tests.proof.crash_points import steps
+from tests.proof.crash_points import cloning, steps
 from tests.proof.crash_points.world import World
 from tests.support.committing_service import DRIVERS
 
@@ -299,6 +299,16 @@ SCENARIOS = {
             _has("count(*) = 4 FROM effects"),
             steps.with_recorded_events,
             since="new",
+        ),
+        Scenario(
+            "clone",
+            "an operator clones a consumer, whose handlers are then split",
+            cloning.clone,
+            _has("count(*) = 2 FROM dead_letters"),
+            cloning.with_stopped_consumer,
+            restart=cloning.restart_split,
+            manual=True,
+            complete_stream=False,
         ),
         Scenario(
             "migrate",

@@ -18,6 +18,7 @@ from hypothesis import Phase, seed, settings
 from hypothesis.stateful import RuleBasedStateMachine, run_state_machine_as_test
 
 from tests.proof.evidence import record
+from tests.proof.models.clone_machine import CloneMachine
 from tests.proof.models.consumer_machine import WORKERS, ConsumerMachine
 from tests.proof.models.job_machine import JobMachine
 from tests.proof.models.joined_machines import JoinedConsumerMachine, JoinedKeyOrderMachine
@@ -34,6 +35,7 @@ MACHINES = {
     "joined-consumer": JoinedConsumerMachine,
     "key-order": KeyOrderMachine,
     "joined-key-order": JoinedKeyOrderMachine,
+    "clone": CloneMachine,
     "restore": RestoreMachine,
     "jobs": JobMachine,
 }

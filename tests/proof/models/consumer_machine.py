@@ -74,6 +74,7 @@ class ConsumerMachine(FaultMachine):
 
     def __init__(self) -> None:
         super().__init__()
+        self.group = GROUP
         self.clock = Clock()
         self._stack = ExitStack()
         for module in (scheduler, calls, fetcher, maintenance, reclaim, retries, serial):
@@ -109,7 +110,7 @@ class ConsumerMachine(FaultMachine):
 
     def _consumer(self, name: str, reach: Callable[[str], None], deployed: bool) -> Consumer:
         """Build a consumer with every kind of handler. Handlers that write do so before failing."""
-        created = Consumer(GROUP, topics=[STREAM], retry=RETRY)
+        created = Consumer(self.group, topics=[STREAM], retry=RETRY)
 
         @created.on("paid", order=Order(self.orders["paid"]))
         def paid(event: Envelope, session: Session) -> Any:
@@ -266,11 +267,13 @@ class ConsumerMachine(FaultMachine):
         key = f"{{{STREAM}}}"
         for entry in self._pending():
             idle = entry["time_since_delivered"] + 1000 * seconds
-            self.sandbox.redis.xclaim(key, GROUP, entry["consumer"], 0, [entry["message_id"]], idle=idle, justid=True)
+            ids = [entry["message_id"]]
+            self.sandbox.redis.xclaim(key, self.group, entry["consumer"], 0, ids, idle=idle, justid=True)
 
     def _pending(self) -> list[dict[str, Any]]:
         groups = self.sandbox.redis.xinfo_groups(f"{{{STREAM}}}") if self.sandbox.redis.exists(f"{{{STREAM}}}") else []
-        return self.sandbox.redis.xpending_range(f"{{{STREAM}}}", GROUP, "-", "+", 1000) if groups else []
+        exists = any(group["name"].decode() == self.group for group in groups)
+        return self.sandbox.redis.xpending_range(f"{{{STREAM}}}", self.group, "-", "+", 1000) if exists else []
 
     # --- operator actions
 
@@ -281,7 +284,7 @@ class ConsumerMachine(FaultMachine):
 
     @rule()
     def dead_letters_are_requeued(self) -> None:
-        operations = Operations(GROUP)
+        operations = Operations(self.group)
         for _ in dead_letters.requeue(self.db, operations, dead_letters.choose(self.db, operations, Selection())):
             pass
 

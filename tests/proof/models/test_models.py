@@ -11,6 +11,7 @@ from hypothesis.stateful import run_state_machine_as_test
 
 from outbox.errors import StaleConsumer
 from tests.faults import sabotage
+from tests.proof.models.clone_machine import CloneMachine
 from tests.proof.models.consumer_machine import WORKERS, ConsumerMachine
 from tests.proof.models.job_machine import JobMachine
 from tests.proof.models.joined_machines import JoinedConsumerMachine, JoinedKeyOrderMachine
@@ -53,6 +54,7 @@ def with_sandbox(servers: Any, monkeypatch: pytest.MonkeyPatch) -> Iterator[Call
         (ConsumerMachine, 50),
         (JoinedConsumerMachine, 25),
         (KeyOrderMachine, 50),
+        (CloneMachine, 25),
         pytest.param(JoinedKeyOrderMachine, 50, marks=pytest.mark.extended),
         pytest.param(RestoreMachine, 15, marks=pytest.mark.extended),
     ],

@@ -1,0 +1,393 @@
+"""The ``clone`` command, with real relays and workers. The consumer has its own database."""
+
+# ruff: noqa: S608 - table names are constants
+
+from __future__ import annotations
+
+import json
+import secrets
+import uuid
+from contextlib import ExitStack, closing
+from itertools import count, islice
+
+import psycopg
+import pytest
+from typer.testing import CliRunner
+
+from consumer import Consumer, Order, Reject, Retry
+from consumer.cli import app
+from consumer.ledger import Operations, Selection, cloning
+from consumer.ledger.pauses import Pauses
+from consumer.ledger.roles import ROLES
+from consumer.operations import cloning as operation
+from consumer.operations import dead_letters
+from consumer.operations.cloning import Clone
+from consumer.operations.pauses import set_paused
+from consumer.settings import ConsumerSettings
+from consumer.tables import metadata
+from consumer.worker import Worker
+from outbox.errors import SettingsError
+from outbox.transport import Router
+from tests.support.relay_harness import TOPIC, drain, note
+from tests.support.waiting import run_steps
+
+LANES = {TOPIC: 2}
+TABLES = {table.name: table for table in metadata("public").tables.values()}
+
+
+class Site:
+    """Consumer `old` handles the types `stays` and `moves`, and `new` is to take over the second."""
+
+    def __init__(self, shards, redis_url, stack, outboxes=(None,)):
+        self.shards, self.db, self._stack = shards, shards.own.db, stack
+        self.outboxes = [shards.add(name, lanes=LANES, stream_keep_seconds=0) for name in outboxes]
+        self.settings = {"database_url": shards.own.url, "redis_url": redis_url, "key_prefix": shards.prefix}
+        self.transport = stack.enter_context(closing(Router.from_url(redis_url, prefix=shards.prefix)))
+        self.order = Order.ANY
+        self.errors = {}  # by event ID
+        self.applied = {"old": [], "new": []}
+        self._versions = {}
+
+    def publish(self, type="moves", key="a", error=None):
+        version = next(self._versions.setdefault(key, count(1)))
+        outbox = self.outboxes[ord(key) // 4 % len(self.outboxes)]
+        [event_id] = self.shards.publish(outbox, 1, type=type, key=key, version=version)
+        self.errors[event_id] = error
+        return event_id
+
+    def worker(self, name, *types):
+        def handle(event, session):
+            if error := self.errors[str(event.id)]:
+                raise error("not yet")
+            note(event, session)
+            self.applied[name].append(str(event.id))
+
+        consumer = Consumer(name, topics=[TOPIC], retry=Retry(attempts=9, first_seconds=3600, longest_seconds=3600))
+        for type in ("stays", "moves"):
+            if type in types:
+                options = {"across_types": False} if self.order is Order.LATEST else {}
+                consumer.on(type, order=self.order, **options)(handle)
+            elif self.order is Order.NEXT:
+                consumer.ignore(type, order=Order.NEXT)
+            else:
+                consumer.ignore(type)
+        timing = {"takeover_seconds": 600, "block_seconds": 0.001, "check_seconds": 0.05}
+        worker = Worker(consumer, ConsumerSettings(**self.settings, **timing, lanes=LANES))
+        self._stack.callback(worker.close)
+        return worker
+
+    def run_old(self):
+        """Run the unsplit consumer until it has acknowledged everything, and stop it."""
+        worker = self.worker("old", "stays", "moves")
+        known = "SELECT count(*) FROM outbox_group"
+        self.shards.run(worker, until=lambda: all(o.one(known) and not o.unacknowledged() for o in self.outboxes))
+        worker.close()
+
+    def command(self, old="old", new="new", connection=None):
+        def step_relays():
+            for outbox in self.outboxes:
+                if outbox.running:
+                    self.shards.later(outbox.running, 1)
+
+        return Clone(connection or self.db, self.transport, old, new, wait=step_relays)
+
+    def begin(self, steps):
+        command = self.command()
+        run = command.run(command.plan())
+        assert len(list(islice(run, steps))) == steps
+        return run
+
+    def clone(self, **options):
+        command = self.command(**options)
+        list(command.run(command.plan()))
+
+    def rows(self, consumer):
+        """Return a consumer's rows in each table, without its name, identities and the deadlines that a pause moves."""
+        found = {}
+        for name, table in TABLES.items():
+            omitted = ["consumer", "give_up_at", *(column.name for column in table.columns if column.identity)]
+            order = ", ".join(column.name for column in table.primary_key)
+            query = f"SELECT to_jsonb(t) - %s::text[] FROM {name} t WHERE consumer = %s ORDER BY {order}"
+            found[name] = self.db.execute(query, (omitted, consumer)).fetchall()
+        return found
+
+    def requeue(self, name):
+        operations = Operations(name)
+        list(dead_letters.requeue(self.db, operations, dead_letters.choose(self.db, operations, Selection())))
+
+    def one(self, query):
+        return self.db.execute(query).fetchone()[0]
+
+    def finish(self, *workers):
+        """Run until each event has taken effect once, and nothing is left."""
+        left = "SELECT (SELECT count(*) FROM message_failures) + (SELECT count(*) FROM consumer_key_backlog)"
+        self.shards.apply(*workers)
+        self.shards.run(*workers, until=lambda: not self.one(left))
+        assert self.shards.own.effects() == sorted(self.shards.ids)
+
+
+@pytest.fixture
+def new_site(shards, redis_url, monkeypatch):
+    monkeypatch.setattr(cloning, "PAGED", dict.fromkeys(cloning.PAGED, 2))
+    with ExitStack() as stack:
+        yield lambda *outboxes: Site(shards, redis_url, stack, outboxes or (None,))
+
+
+@pytest.fixture
+def site(new_site):
+    """A stopped consumer that has applied three events, and has not read two more."""
+    created = new_site()
+    for key in "aad":
+        created.publish(key=key)
+    created.run_old()
+    created.unread = [created.publish(key=key) for key in "ad"]
+    return created
+
+
+def test_every_table_is_copied_or_left_out_for_a_reason():
+    assert sorted([*cloning.SMALL, *cloning.PAGED, *cloning.NOT_COPIED]) == sorted(TABLES)
+
+
+def test_no_row_refers_to_an_identity_or_a_name_that_the_clone_changes():
+    """A new identity column gets new values in a copy. Check that nothing refers to it, and add it here."""
+    columns = [(name, column) for name, table in TABLES.items() for column in table.columns]
+    assert {(name, column.name) for name, column in columns if column.identity} == {
+        ("message_failures", "id"),
+        ("dead_letters", "id"),
+        ("failure_history", "id"),
+        ("consumer_key_backlog", "position"),
+        ("consumer_unique_calls", "position"),
+    }
+    assert [name for name, column in columns if "consumer" in column.name] == list(TABLES)
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("order", Order)
+def test_split_applies_each_event_once(new_site, order):
+    site = new_site()
+    site.order = order
+    before = [site.publish("stays"), site.publish("moves")]
+    failures = {"b": ("moves", Reject), "c": ("moves", ValueError), "d": ("stays", Reject), "e": ("stays", ValueError)}
+    expected = {"stays": [], "moves": []}
+    for key, (type, error) in failures.items():
+        expected[type].append(site.publish(type, key, error))
+        if order in (Order.KEY, Order.NEXT):  # it waits for the failed one
+            expected[type].append(site.publish(type, key))
+    site.run_old()
+    for type, ids in expected.items():
+        ids.append(site.publish(type))
+
+    site.clone()
+
+    leases = {"consumer_workers": [], "consumer_lanes": []}
+    assert site.rows("new") == site.rows("old") | leases
+    site.errors = dict.fromkeys(site.errors)
+    site.db.execute("UPDATE message_failures SET next_attempt_at = now() WHERE reason = 'failed'")
+    for name in site.applied:
+        site.requeue(name)
+    site.finish(site.worker("old", "stays"), site.worker("new", "moves"))
+    assert sorted(site.applied["old"]) == sorted(before + expected["stays"])
+    assert sorted(site.applied["new"]) == sorted(expected["moves"])
+    assert not site.one("SELECT count(*) FROM dead_letters")
+    if order in (Order.KEY, Order.NEXT):
+        assert site.applied["new"].index(expected["moves"][0]) < site.applied["new"].index(expected["moves"][1])
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("emptied", ["never", "before", "during", "after"])
+def test_outboxes_keep_events_for_a_clone_that_starts_late(new_site, emptied):
+    site = new_site(None, "eu")
+    site.order = Order.KEY
+    for key in "abde":
+        site.publish(key=key)
+    site.run_old()
+    later = [site.publish(key=key) for key in "abde"]
+    if emptied == "before":
+        site.shards.flush()
+    steps = site.begin(1)
+    if emptied == "during":
+        site.shards.flush()
+    list(steps)
+    if emptied == "after":
+        site.shards.flush()
+    progress = "SELECT array_agg((stream, acked)::text ORDER BY stream) FROM outbox_group WHERE name = %s"
+    for outbox in site.outboxes:
+        assert outbox.one(progress, "new") == outbox.one(progress, "old")
+
+    later += [site.publish(key=key) for key in "abde"]
+    old = site.worker("old", "stays")
+    behind = "SELECT count(*) FROM outbox_stream JOIN outbox_group USING (stream) WHERE seq > acked AND name = 'old'"
+    site.shards.run(old, until=lambda: not any(outbox.one(behind) for outbox in site.outboxes))
+    site.shards.flush()
+    site.finish(old, site.worker("new", "moves"))
+    assert sorted(site.applied["new"]) == sorted(later)
+    in_order = "SELECT bool_and(version = n) FROM (SELECT version, rank() OVER (PARTITION BY key ORDER BY number) AS n"
+    assert site.one(f"{in_order} FROM effects) AS ranked")
+
+
+@pytest.mark.long
+def test_new_group_begins_at_the_first_unacknowledged_entry(site):
+    stream = site.transport.streams
+    lanes = [f"{TOPIC}:0", f"{TOPIC}:1"]
+    stream.open("slow", lanes)  # keeps the acknowledged entries in Redis
+    site.run_old()
+    unread = [site.publish(key=key) for key in "aad"]
+    assert len(stream.read("old", "dead", lanes, 1, 0)) == 2
+    site.clone()
+    assert sorted(str(each.event().id) for each in stream.read("new", "w", lanes, 9, 0)) == sorted(unread)
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("is_interrupted", [False, True])
+@pytest.mark.parametrize("stray", [("old", "stays", "moves"), ("old", "stays"), ("new", "moves")], ids="-".join)
+def test_worker_that_starts_on_an_unfinished_clone_does_nothing(site, stray, is_interrupted):
+    steps = site.begin(3)
+    worker = site.worker(*stray)
+    run_steps(worker, 5)
+    assert len(site.shards.own.effects()) == 3
+    with pytest.raises(SettingsError, match="is running"):
+        site.command().plan() if is_interrupted else list(steps)
+    worker.close()
+    site.clone()
+    site.finish(site.worker("old", "stays"), site.worker("new", "moves"))
+    assert sorted(site.applied["new"]) == sorted(site.unread)
+
+
+@pytest.mark.long
+def test_only_the_old_consumer_can_be_resumed_and_the_repeat_copies_its_progress(site):
+    steps = site.begin(5)
+    with pytest.raises(SettingsError, match="unfinished clone"):
+        set_paused(site.db, Operations("new"), paused=False)
+    assert set_paused(site.db, Operations("old"), paused=False)
+    worker = site.worker("old", "stays", "moves")
+    site.shards.apply(worker)
+    worker.close()
+    with pytest.raises(SettingsError, match="was resumed"):
+        list(steps)
+    last = site.publish()
+    site.clone()
+    site.finish(site.worker("old", "stays"), site.worker("new", "moves"))
+    assert site.applied["new"] == [last]
+
+
+@pytest.mark.long
+def test_requeue_during_the_copy_is_noticed(site):
+    site.publish(error=Reject)
+    site.run_old()
+    steps = site.begin(3)
+    site.requeue("old")
+    with pytest.raises(SettingsError, match="changed"):
+        list(steps)
+    site.clone()
+    assert site.rows("new") == site.rows("old")
+
+
+@pytest.mark.long
+def test_earlier_run_writes_nothing_once_another_has_begun(site):
+    first = site.begin(2)
+    site.clone()
+    site.db.execute("DELETE FROM processed_messages WHERE consumer = 'new'")
+    with pytest.raises(SettingsError, match="has started meanwhile"):
+        list(first)
+    assert not site.rows("new")["processed_messages"]
+
+
+@pytest.mark.long
+def test_operators_pause_and_lost_entries_are_inherited(site):
+    Pauses("old").begin(site.db, "ann@host", "the bank is down")
+    site.db.execute("INSERT INTO processed_messages (consumer, event_id) VALUES ('lost:old', gen_random_uuid())")
+    site.clone()
+    assert Pauses("new").current(site.db).reason == Pauses("old").current(site.db).reason == "the bank is down"
+    assert site.rows("lost:new") == site.rows("lost:old")
+    assert set_paused(site.db, Operations("new"), paused=False)
+
+
+@pytest.mark.long
+def test_clone_waits_for_the_relay(site, monkeypatch):
+    site.outboxes[0].stop()
+    with monkeypatch.context() as patch:
+        patch.setattr(operation, "_RELAY_SECONDS", -1)
+        with pytest.raises(SettingsError, match="no relay has replied"):
+            site.clone()
+    assert Pauses("new").current(site.db)
+    site.outboxes[0].resume()
+    site.clone()
+    assert not Pauses("new").current(site.db)
+
+
+@pytest.mark.long
+def test_refusals_change_nothing(site):
+    def refused(message, **names):
+        before = site.rows("old"), site.rows(names.get("new", "new"))
+        with pytest.raises(SettingsError, match=message):
+            site.clone(**names)
+        assert (site.rows("old"), site.rows(names.get("new", "new"))) == before
+
+    refused("not registered", old="olf")
+    refused("must differ", new="old")
+    refused("must match", new="app:new")
+    site.db.execute("INSERT INTO processed_messages (consumer, event_id) VALUES ('used', gen_random_uuid())")
+    refused("already has state, in processed_messages", new="used")
+    site.transport.open("elsewhere", [f"{TOPIC}:1"])
+    refused("already has state: a group", new="elsewhere")
+    site.db.execute("INSERT INTO consumer_retention (consumer, topic, retention_seconds) VALUES ('j', 'queue/q', 1)")
+    refused("runs jobs", old="j")
+
+    with closing(site.transport.presence("old", uuid.uuid4())) as frozen_worker:
+        frozen_worker.subscribe()
+        site.shards.flush()
+        refused("consumer old is running")
+    site.shards.run(until=lambda: not site.transport.presence("old", uuid.uuid4()).count_subscribers())
+
+    replay = f"{site.shards.prefix}{{{TOPIC}:@old}}"
+    site.shards.redis.xadd(replay, {"data": "{}"})
+    refused("replayed only to old")
+    site.shards.redis.delete(replay)
+
+    drain(site.outboxes[0].running)
+    site.publish(error=ValueError)
+    site.run_old()
+    site.db.execute("UPDATE message_failures SET dead_letter = '{}'")
+    refused("await on_dead")
+
+
+@pytest.mark.long
+def test_operators_role_suffices_and_a_missing_privilege_is_named(site):
+    role = f"clone_{secrets.token_hex(4)}"
+    site.db.execute(f"CREATE ROLE {role}")
+    try:
+        for table, privileges in ROLES["operator"].privileges.items():
+            site.db.execute(f"GRANT {privileges} ON {table} TO {role}")
+        site.db.execute(f"REVOKE INSERT ON entity_versions FROM {role}")
+        with psycopg.connect(site.shards.own.url, autocommit=True, options=f"-c role={role}") as connection:
+            with pytest.raises(SettingsError, match=r"lacks INSERT on entity_versions\."):
+                site.clone(connection=connection)
+            site.db.execute(f"GRANT INSERT ON entity_versions TO {role}")
+            site.begin(3)
+            site.clone(connection=connection)
+    finally:
+        site.db.execute(f"DROP OWNED BY {role}; DROP ROLE {role}")
+    assert site.rows("new") == site.rows("old")
+
+
+@pytest.mark.long
+def test_command_asks_first_and_can_be_repeated(site, monkeypatch):
+    monkeypatch.setattr(operation.time, "sleep", lambda _: site.shards.later(site.outboxes[0].running, 1))
+    environment = {
+        "DATABASE_URL": site.settings["database_url"],
+        "REDIS_URL": site.settings["redis_url"],
+        "OUTBOX_KEY_PREFIX": site.settings["key_prefix"],
+    }
+
+    def run(*options, **given):
+        return CliRunner().invoke(app, ["clone", "old", "new", *options], env=environment, **given)
+
+    declined = run(input="n\n")
+    assert declined.exit_code
+    assert "ledger rows:     3" in declined.stdout
+    assert not any(site.rows("new").values())
+    assert [json.loads(run("--yes", "--json").stdout)["changed"] for _ in range(2)] == [True, False]
+    worker = site.worker("new", "moves")
+    site.finish(worker)
+    worker.close()
+    assert "already has state" in str(run("--yes").exception)
