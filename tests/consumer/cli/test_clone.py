@@ -229,7 +229,8 @@ def test_outboxes_keep_events_for_a_clone_that_starts_late(new_site, emptied):
 def test_new_group_begins_at_the_first_unacknowledged_entry(site):
     stream = site.transport.streams
     lanes = [f"{TOPIC}:0", f"{TOPIC}:1"]
-    stream.open("slow", lanes)  # keeps the acknowledged entries in Redis
+    site.outboxes[0].stop()
+    site.outboxes[0].resume(stream_keep_seconds=3600)  # keeps the acknowledged entries in Redis
     site.run_old()
     unread = [site.publish(key=key) for key in "aad"]
     assert len(stream.read("old", "dead", lanes, 1, 0)) == 2
@@ -255,7 +256,7 @@ def test_worker_that_starts_on_an_unfinished_clone_does_nothing(site, stray, is_
 
 @pytest.mark.long
 def test_only_the_old_consumer_can_be_resumed_and_the_repeat_copies_its_progress(site):
-    steps = site.begin(5)
+    steps = site.begin(4)
     with pytest.raises(SettingsError, match="unfinished clone"):
         set_paused(site.db, Operations("new"), paused=False)
     assert set_paused(site.db, Operations("old"), paused=False)

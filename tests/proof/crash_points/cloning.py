@@ -10,7 +10,7 @@ import psycopg
 from consumer import Consumer, Order, Retry
 from consumer.ledger import Operations, Selection, cloning
 from consumer.operations.cloning import Clone
-from consumer.operations.dead_letters import choose, discard
+from consumer.operations.dead_letters import choose, requeue
 from outbox.transport import Router
 from tests.proof.crash_points import steps
 from tests.proof.crash_points.handlers import ATTEMPTS, TOPIC, credit_in_order, limit, ordered_ledger
@@ -60,8 +60,8 @@ def clone(world: World) -> None:
 
 
 def restart_split(world: World) -> None:
-    """Discard the old consumer's copy of the dead letter, as the manual says, and run both consumers."""
+    """Requeue the old consumer's copy of the dead letter, as the manual says, and run both consumers."""
     with psycopg.connect(world.urls["database_url"], autocommit=True) as connection:
         operations = Operations(remaining.name)
-        list(discard(connection, operations, choose(connection, operations, Selection(type="paid"))))
+        list(requeue(connection, operations, choose(connection, operations, Selection(type="paid"))))
     world.restart(remaining, moved)
