@@ -51,7 +51,7 @@ def measure(database_url: str, redis_url: str, rows: int) -> tuple[float, float,
         connection.execute("CHECKPOINT")
         begun_at = time.monotonic()
         command = [sys.executable, "-m", "consumer", "clone", "old", "new", "--yes"]
-        with subprocess.Popen(command, env=environment, stdout=subprocess.DEVNULL) as process:  # noqa: S603 - constant
+        with subprocess.Popen(command, env=environment, stdout=subprocess.DEVNULL) as process:
             server_seconds = 0.0
             peak_mib = 0.0
             while process.poll() is None:
