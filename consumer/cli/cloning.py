@@ -53,9 +53,9 @@ def clone(old: _Old, new: _New, schema: Schema = None, yes: Yes = False, as_json
         typer.echo(json.dumps({"consumer": new, "clone_of": old, "changed": plan is not None, "rows": copied}))
         return
     if plan:
-        typer.echo(f"consumer {new} is a clone of {old}. Before you start them, give each event type to only one")
+        typer.echo(f"consumer {new} has the state of {old}. Before you start them, give each event type to only one")
     else:
-        typer.echo(f"consumer {new} is already a clone of {old}; nothing was changed")
+        typer.echo(f"consumer {new} was already cloned from {old}; nothing was changed")
     if is_paused:
         typer.echo(f"it is paused, as {old} was; to end that, run: consumer resume {new}")
 
