@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from contextlib import closing, suppress
+from contextlib import closing
 from itertools import islice
 from typing import ClassVar
 from unittest import mock
@@ -48,6 +48,13 @@ class CloneMachine(ConsumerMachine):
         """
         for each in self.workers.values():
             each.kill()
+        try:
+            self._rename(interruptions, during)
+        finally:  # `teardown` would wait for the killed workers, and conceal the error
+            self.workers = {name: self._worker(name, deployed=False) for name in WORKERS}
+        self.idle = False
+
+    def _rename(self, interruptions: list[tuple[int, str]], during: tuple[int, str]) -> None:
         old, new = self.group, f"{self.group}x"
         with (
             closing(Router.from_url(self.sandbox.redis_url)) as transport,
@@ -66,16 +73,15 @@ class CloneMachine(ConsumerMachine):
 
             for interruption in interruptions:
                 begin(*interruption).close()
-            with suppress(SettingsError):  # it has noticed a worker
-                list(begin(*during))
-            age_redis(self.sandbox.redis, 100)
-            if plan := command.plan():
-                list(command.run(plan))
+            steps = begin(*during)
+            try:
+                list(steps)
+            except SettingsError:  # it has noticed a worker
+                age_redis(self.sandbox.redis, 100)
+                list(command.run(command.plan()))
         for table in ("message_failures", "dead_letters"):  # the guarantees concern the new consumer's
             self.db.execute(f"DELETE FROM {table} WHERE consumer = %s", (old,))  # noqa: S608 - constant
         self.group = new
-        self.workers = {name: self._worker(name, deployed=False) for name in WORKERS}
-        self.idle = False
 
     def _cause(self, mishap: str, old: str, new: str) -> None:
         if mishap == "Redis is emptied":
