@@ -111,6 +111,8 @@ class Clone:
         self._require_copyable(streams)
         yield 0
         streams = [stream for stream in streams if self._transport.streams.clone_group(self._old, self._new, stream)]
+        # A worker that started too early has left checkpoints, whose rows are gone. They would look like a restore.
+        self._transport.checkpoints.delete(self._new, [replay_stream_of(stream, self._new) for stream in streams])
         self._declare(streams)
         self._report(streams)
         yield 0

@@ -3,7 +3,7 @@
 Invariants:
 
 * A worker saves its checkpoint before it acknowledges, in the stream's hash slot.
-* A checkpoint is deleted only by the script call that saves another one.
+* A checkpoint is deleted only by the script call that saves another one, unless its group is an unfinished clone.
 * Saving works when Redis is out of memory, because consumers must be able to drain it.
 """
 
@@ -17,7 +17,8 @@ from typing import Any
 
 from outbox.errors import TransportError
 from outbox.transport.redis.scripts import Script
-from outbox.transport.redis.servers import Servers
+from outbox.transport.redis.servers import Servers, run_command
+from outbox.transport.types import or_raise
 
 _READ = Script.of("redis/checkpoints", flags="no-writes")
 _WRITE = Script.of("redis/checkpoints", flags="allow-oom")
@@ -133,6 +134,13 @@ class CheckpointStore:
     def leave(self, group: str, streams: Sequence[str], writer: uuid.UUID) -> dict[str, TransportError]:
         """Record that the writer has stopped. Its checkpoint remains."""
         return self._write(group, dict.fromkeys(streams, ("leave", writer.hex)))
+
+    def delete(self, group: str, streams: Sequence[str]) -> None:
+        """Delete the checkpoints of a group that has acknowledged nothing. Raises the error of any stream."""
+        for stream, found in self.read(group, streams).items():
+            key = self.key(group, stream)
+            for checkpoint in or_raise(found).checkpoints:
+                run_command(self._servers, key, (b"HDEL", key, checkpoint.writer.hex))
 
     def save_start(self, group: str, streams: Sequence[str], start_ms: int) -> None:
         """Store a copy of a consumer's start time in each stream that accepts it."""

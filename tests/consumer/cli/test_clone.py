@@ -241,7 +241,7 @@ def test_new_group_begins_at_the_first_unacknowledged_entry(site):
 @pytest.mark.long
 @pytest.mark.parametrize("is_interrupted", [False, True])
 @pytest.mark.parametrize("stray", [("old", "stays", "moves"), ("old", "stays"), ("new", "moves")], ids="-".join)
-def test_worker_that_starts_on_an_unfinished_clone_does_nothing(site, stray, is_interrupted):
+def test_worker_that_starts_on_an_unfinished_clone_does_nothing(site, stray, is_interrupted, caplog):
     steps = site.begin(3)
     worker = site.worker(*stray)
     run_steps(worker, 5)
@@ -252,6 +252,7 @@ def test_worker_that_starts_on_an_unfinished_clone_does_nothing(site, stray, is_
     site.clone()
     site.finish(site.worker("old", "stays"), site.worker("new", "moves"))
     assert sorted(site.applied["new"]) == sorted(site.unread)
+    assert "database_restored" not in [getattr(record, "action", None) for record in caplog.records]
 
 
 @pytest.mark.long
