@@ -20,6 +20,7 @@ from outbox.envelope import DEFAULT_MAX_PAYLOAD_BYTES, Event
 from outbox.envelope.context import with_context
 from outbox.envelope.events import delayed_until, mark_recorded, payload_size
 from outbox.envelope.lower_bound import add_writer_limit
+from outbox.envelope.validation import DUE_HEADER, MAX_HEADERS, rfc3339
 from outbox.errors import InvalidEvent
 from outbox.inserts import DRIVERS, InsertRow, insert, insert_expression
 from outbox.postgres import drivers
@@ -228,6 +229,10 @@ def _require_distinct_ids(events: tuple[Event, ...]) -> None:
 
 
 def _row(event: Event, trace_headers: Mapping[str, str]) -> InsertRow:
+    headers = dict(otel.merge_headers(event.all_headers, trace_headers))
+    due_at = delayed_until(event)
+    if due_at and len(headers) < MAX_HEADERS:  # only a metric needs it
+        headers[DUE_HEADER] = rfc3339(due_at)
     row = (
         event.id,
         event.topic,
@@ -238,9 +243,9 @@ def _row(event: Event, trace_headers: Mapping[str, str]) -> InsertRow:
         event.content_type,
         event.time or _default_time(event.id),
         event.source,
-        dict(otel.merge_headers(event.all_headers, trace_headers)) or None,
+        headers or None,
     )
-    if due_at := delayed_until(event):
+    if due_at:
         return (*row, due_at)
     return row
 

@@ -29,6 +29,7 @@ _ROWS = """
     FROM generate_series(1, {events}) n
 """
 _COLUMNS = "event_id, topic, type, key, data"
+_DUE_HEADER = "jsonb_build_object('outboxrunat', '2030-01-01T00:00:00.000000Z')"  # as the writer adds it
 _BACKLOG = "backlog"
 
 
@@ -85,8 +86,8 @@ class Site:
         return _rate(lambda: status(self._settings), 1 + self._events // 10_000)
 
     def _fill_delayed(self, events: int, topic: str, due: str) -> None:
-        rows = _ROWS.format(topic=topic, due=f", {due}", events=events)
-        self._db.execute(f"INSERT INTO {self._name}.outbox_delayed ({_COLUMNS}, due_at) {rows}")
+        rows = _ROWS.format(topic=topic, due=f", {due}, {_DUE_HEADER}", events=events)
+        self._db.execute(f"INSERT INTO {self._name}.outbox_delayed ({_COLUMNS}, due_at, headers) {rows}")
         self._db.execute(f"VACUUM ANALYZE {self._name}.outbox_delayed")
 
     def _publish(self) -> float:

@@ -7,6 +7,7 @@ from typing import Any
 
 from outbox.envelope import LIFO, PRIORITY, QUEUE_PREFIX, RUN_AT, Event, Job, decode_json, is_queue
 from outbox.envelope.events import with_payload
+from outbox.envelope.validation import DUE_HEADER
 from outbox.postgres.schema import COLUMNS
 
 
@@ -23,5 +24,6 @@ def event_from_row(values: tuple[Any, ...]) -> Event:
             run_at=at and datetime.fromisoformat(at), priority=priority, **row,
         )  # fmt: skip
     else:
+        headers.pop(DUE_HEADER, None)
         event = Event(topic=topic, id=event_id, payload=payload, headers=headers, **row)
     return with_payload(event, payload, data)  # encoding the payload again has lost the marks of unset fields

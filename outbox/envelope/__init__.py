@@ -23,6 +23,9 @@ On queues (topics that begin with ``queue/``), three headers are reserved for `J
 
 The header ``outboxcontext`` lists the headers that belong to the context, separated by commas.
 
+The header ``outboxrunat`` has a delayed event's ``run_at``, in the format of ``runat``, so that consumers do not count
+the delay as latency. It is omitted if the event already has 32 headers.
+
 No I/O here. Pydantic is imported only for an application's pydantic types.
 
 Modules:

@@ -30,6 +30,8 @@ OUTBOX_NAME_PATTERN: Final = r"[A-Za-z0-9][A-Za-z0-9._-]{0,62}"
 Priority = Literal["high", "normal", "low"]
 #: Headers reserved on queues. On streams, they are ordinary headers.
 RUN_AT, PRIORITY, LIFO = JOB_HEADERS = ("runat", "priority", "lifo")
+#: When a delayed event was due. It is not `RUN_AT`, so that a handler can copy an event's headers to a job.
+DUE_HEADER: Final = "outboxrunat"
 #: CloudEvents 1.0, "Naming Conventions": lower-case letters and digits.
 HEADER_PATTERN: Final = r"[a-z][a-z0-9]{0,39}"
 #: Envelope attribute names, which cannot be used as headers.

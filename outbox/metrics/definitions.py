@@ -118,7 +118,7 @@ METRICS: Final = (
         ("consumer",),
         "seconds",
         "consumer",
-        "Time from recording an event, or from a job's scheduled time, to applying it. Subject to clock skew.",
+        "Time from recording an event, or from its run_at if that is later, to applying it. Subject to clock skew.",
     ),
     Metric(
         "outbox_consumer_claimed_deliveries_total",

@@ -149,7 +149,7 @@ class Outcomes:
 
 @dataclass(frozen=True, slots=True)
 class Applied:
-    """Latency of a batch's applied events, measured from recording or, for jobs, from the scheduled time."""
+    """Latency of a batch's applied events, measured from recording, or from ``run_at`` if that is later."""
 
     consumer: str
     took: Durations

@@ -5,11 +5,15 @@ from __future__ import annotations
 import time
 from collections import Counter
 from collections.abc import Iterable, Iterator, Sequence
+from contextlib import suppress
+from datetime import datetime
 
 from consumer.processing.outcomes import APPLIED, Item, Outcome
 from consumer.worker.batch_size import BatchSizer
 from consumer.worker.context import WorkerContext
 from consumer.worker.running.calls import RunningCalls
+from outbox.envelope import Envelope
+from outbox.envelope.validation import DUE_HEADER
 from outbox.loggers import Logger
 from outbox.scheduler import Timer
 from outbox.telemetry import Applied, Durations, Outcomes
@@ -82,13 +86,21 @@ class ProgressReporter:
 
 
 def _ages(items: Iterable[Item]) -> Iterator[float]:
-    """Yield the seconds since each applied event was recorded or each job was due. Skips IDs other than UUIDv7."""
+    """Yield the seconds since each applied event was both recorded and due. Skips IDs other than UUIDv7."""
     now = time.time()
     for item in items:
         if item.outcome is APPLIED and item.event:
             number = item.event.id.int
             if number >> 76 & 0xF == 7:  # the version
-                since = (number >> 80) / 1000
-                if item.event.run_at:
-                    since = max(since, item.event.run_at.timestamp())
+                since = max((number >> 80) / 1000, _due_time(item.event))
                 yield max(0.0, now - since)
+
+
+def _due_time(event: Envelope) -> float:
+    """Return the Unix time at which a job or a delayed event was due, or 0."""
+    if event.run_at:
+        return event.run_at.timestamp()
+    if text := event.headers.get(DUE_HEADER):
+        with suppress(ValueError, OverflowError):  # any producer can write the header
+            return datetime.fromisoformat(text).timestamp()
+    return 0.0
