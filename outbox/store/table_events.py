@@ -9,7 +9,7 @@ import uuid
 from collections import Counter
 from contextlib import closing
 from dataclasses import dataclass
-from typing import Any, Final
+from typing import Any, Final, LiteralString
 
 from psycopg import sql
 
@@ -19,7 +19,9 @@ from outbox.envelope.payload import decode_json
 _OUTBOXES: Final = """
     SELECT nspname::text, t.oid::bigint,
         has_schema_privilege(n.oid, 'USAGE') AND has_table_privilege(t.oid, 'SELECT'),
-        EXISTS (SELECT FROM pg_catalog.pg_proc WHERE pronamespace = n.oid AND proname ~ '^_outbox_recording_')
+        EXISTS (SELECT FROM pg_catalog.pg_proc WHERE pronamespace = n.oid AND proname ~ '^_outbox_recording_'),
+        (SELECT d.oid::bigint FROM pg_catalog.pg_class d
+         WHERE relnamespace = n.oid AND relname = 'outbox_delayed' AND has_table_privilege(d.oid, 'SELECT'))
     FROM pg_catalog.pg_class v
     JOIN pg_catalog.pg_namespace n ON n.oid = v.relnamespace
     JOIN pg_catalog.pg_class t ON t.relnamespace = n.oid AND t.relname = 'outbox'
@@ -36,6 +38,13 @@ _LOCKS: Final = """
         )
 """
 
+_IDS: Final = "SELECT event_id::text FROM {schema}.outbox WHERE event_id = ANY ({ids})"
+#: A job's row there is only a copy.
+_DELAYED_IDS: Final = """
+    UNION ALL
+    SELECT event_id::text FROM {schema}.outbox_delayed WHERE event_id = ANY ({ids}) AND NOT starts_with(topic, 'queue/')
+"""
+
 _ROWS: Final = """
     SELECT position, event_id::text, coalesce(xid = pg_current_xact_id_if_assigned(), false), topic, type, key, version,
         CASE WHEN (topic, type) IN (
@@ -48,12 +57,17 @@ _ROWS: Final = """
 
 @dataclass(frozen=True, slots=True)
 class Outbox:
-    """An outbox of the connection's database."""
+    """An outbox of the connection's database.
+
+    Attributes:
+        delayed_oid: That of ``outbox_delayed``, or None if the role cannot read it.
+    """
 
     schema: str
     oid: int
     is_readable: bool
     has_recorded_tables: bool
+    delayed_oid: int | None
 
 
 @dataclass(frozen=True, slots=True)
@@ -94,22 +108,27 @@ def outboxes(connection: Any) -> list[Outbox]:
     return [Outbox(*row) for row in _fetch(connection, _OUTBOXES)]
 
 
-def is_locked(connection: Any, outbox: Outbox) -> bool:
+def is_locked(connection: Any, table_oid: int) -> bool:
     """Return whether a read would wait for another session, such as a test's after TRUNCATE.
 
     A relay's locks do not count, because it releases them without the test's help.
     """
-    return bool(_fetch(connection, _LOCKS.format(oid=outbox.oid)))
+    return bool(_fetch(connection, _LOCKS.format(oid=table_oid)))
 
 
 def count_rows(connection: Any, ids: list[uuid.UUID]) -> Counter[uuid.UUID]:
-    """Count the visible rows with each ID in every outbox that is not locked. Scans the tables."""
+    """Count the visible rows with each ID in every outbox that is not locked, with its delayed events.
+
+    Scans both tables in one statement, because a relay moves rows between them.
+    """
     counts: Counter[uuid.UUID] = Counter()
     for outbox in outboxes(connection):
-        if is_locked(connection, outbox):
+        if is_locked(connection, outbox.oid):
             continue
-        table = sql.Identifier(outbox.schema, "outbox")
-        statement = sql.SQL("SELECT event_id::text FROM {} WHERE event_id = ANY ({})").format(table, ids)
+        query: LiteralString = _IDS
+        if outbox.delayed_oid and not is_locked(connection, outbox.delayed_oid):
+            query += _DELAYED_IDS
+        statement = sql.SQL(query).format(schema=sql.Identifier(outbox.schema), ids=ids)
         counts.update(uuid.UUID(id_text) for (id_text,) in _fetch(connection, statement.as_string(None)))
     return counts
 

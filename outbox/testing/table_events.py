@@ -188,7 +188,7 @@ def _read_rows(start: Moment, connection: Any) -> list[Row]:
                 RuntimeWarning,
                 stacklevel=1,
             )
-        elif not is_locked(connection, outbox):
+        elif not is_locked(connection, outbox.oid):
             rows += rows_since(connection, outbox.schema, start)
     return rows
 

@@ -2,15 +2,17 @@
 
 from __future__ import annotations
 
+import uuid
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
+from datetime import timedelta
 from unittest.mock import Mock
 
 import psycopg
 import pytest
 import sqlalchemy as sa
 from psycopg import sql
-from psycopg.conninfo import conninfo_to_dict
+from psycopg.conninfo import conninfo_to_dict, make_conninfo
 from sqlalchemy.orm import Session
 
 from outbox import record
@@ -195,3 +197,27 @@ def test_url_without_a_postgresql_database(unused_url: str, tmp_path_factory: py
         session.commit()
     engine.dispose()
     assert keys(events) == ["recorded"]
+
+
+@pytest.mark.usefixtures("no_waits")
+def test_delayed_event_on_a_bare_connection(url: str) -> None:
+    with capture(url) as events, psycopg.connect(url) as connection:
+        record(connection, event(key="rolled back", run_at=timedelta(hours=1)))
+        connection.rollback()
+        connection.execute("TRUNCATE outbox_delayed")
+        record(connection, event(key="delayed", run_at=timedelta(hours=1)), event(key="immediate"))
+        assert events == []
+        connection.commit()
+    assert keys(events) == ["delayed", "immediate"]
+
+
+@pytest.mark.filterwarnings("ignore:capture omits the events of recorded tables")
+def test_role_that_cannot_read_delayed_events(url: str, other: psycopg.Connection) -> None:
+    role = f"writer_{uuid.uuid4().hex}"
+    other.execute(f"CREATE ROLE {role}; GRANT INSERT, SELECT (event_id) ON outbox TO {role}")
+    try:
+        with capture(make_conninfo(url, options=f"-c role={role}")) as events, other.transaction():
+            record(other, event(key="recorded"))
+        assert keys(events) == ["recorded"]
+    finally:
+        other.execute(f"DROP OWNED BY {role}; DROP ROLE {role}")
