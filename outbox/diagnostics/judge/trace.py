@@ -23,6 +23,8 @@ def judge_trace(
     groups = {group.name: group for source in sources for group in source}
     in_redis = [each.group for each in delivery.standings]
     names = [*in_redis, *sorted(groups.keys() - in_redis)]
+    event = stored.event
+    ignoring = {each.name for each in status.consumers if event and each.ignores(event.topic, event.type)}
     pause = facts.pauses.get(stored.stream or "")
     return replace(
         stored,
@@ -30,7 +32,7 @@ def judge_trace(
         paused=pause.reason if pause else None,
         entry=delivery.entry,
         stream_searched=delivery.stream_searched,
-        groups=[groups[name] for name in names],
+        groups=[replace(groups[name], is_ignored=name in ignoring) for name in names],
         job=delivery.job,
         redis_error=str(delivery.error) if delivery.error else None,
         consumers=[state for state in states if state.name in groups or state.name in stored.recorded_by],

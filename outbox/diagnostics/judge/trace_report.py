@@ -70,6 +70,7 @@ class GroupTrace:
         by: The process that has owned the pending delivery for `seconds`, after `count` deliveries.
         gap: For ``skipped``, the gap that contains the event.
         reported: What the consumer's report says, if its database was not read.
+        is_ignored: Whether the consumer's last report says that it ignores the event's type.
     """
 
     name: str
@@ -79,6 +80,7 @@ class GroupTrace:
     count: int = 0
     gap: GapSummary | None = None
     reported: ReportedOutcome | None = None
+    is_ignored: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -489,7 +491,9 @@ def _delivery_step(found: Trace, group: GroupTrace, done: bool) -> TraceStep:
         reason = describe_undecided(group.reported) if group.reported else "its database is not available here"
         text = f"acknowledged by {name}; the outcome is unknown, because {reason}"
         return TraceStep(None, "consumer", text, "unknown", _ask(found, name, "the outcome"))
-    do = "the consumer ignores this type, the row has expired, or the event predates the consumer"
+    if group.is_ignored:  # an ignored event gets no ledger row
+        return TraceStep(None, "consumer", f"finished by {name}, which ignores this type")
+    do = "the consumer may have ignored this type, the row may have expired, or the event may predate the consumer"
     return TraceStep(None, "consumer", f"acknowledged by {name}, whose ledger has no row for it", "unknown", do)
 
 
