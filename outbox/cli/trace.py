@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import base64
+import heapq
 import json
 import uuid
 from collections.abc import Iterable, Iterator, Sequence
@@ -56,9 +57,9 @@ def trace(
     """Trace events through the outbox, the stream or queue, and the consumers. Read-only.
 
     With an event's ID, shows each of its steps, and the next step or the problem. With a key, --topic or --context,
-    shows the newest 20 matching events and each one's outcome in each consumer. A key or context value also finds
-    waiting delayed events, and other outboxes' events that have failed in this database. For a consumer with another
-    database, it shows the outcome that its workers report.
+    shows the newest 20 matching events and each one's outcome in each consumer. The text lists them oldest first, and
+    --json newest first. A key or context value also finds waiting delayed events, and other outboxes' events that have
+    failed in this database. For a consumer with another database, it shows the outcome that its workers report.
 
     Exit code 0: an event was found; 3: none was.
 
@@ -164,14 +165,27 @@ def _print_lines(lines: Iterable[str], err: bool = False) -> None:
 def _history_lines(history: EventHistory) -> Iterator[str]:
     from outbox.cli.status_text import table_lines
 
-    headings = table_lines([_heading(each) for each in history.traces])
-    for heading, found in zip(headings, history.traces, strict=True):
+    traces = _oldest_first(history.traces)
+    headings = table_lines([_heading(each) for each in traces])
+    for heading, found in zip(headings, traces, strict=True):
         yield heading
         for step in found.outcomes:
             yield f"  {_MARKS[step.state]} {step.text}"
             if step.do:
                 yield f"      -> {step.do}"
     yield from _version_lines(history.versions)
+
+
+def _oldest_first(traces: Sequence[Trace]) -> list[Trace]:
+    """Keep the outbox's order, place the failures of other events in it by time, and end with those that wait."""
+    stored = [each for each in reversed(traces) if each.event]
+    failed = sorted((each for each in traces if not (each.event or each.delayed)), key=_first_time)
+    delayed = [each for each in traces if each.delayed and not each.event]
+    return [*heapq.merge(stored, failed, key=_first_time), *delayed]
+
+
+def _first_time(found: Trace) -> datetime:
+    return min((step.at for step in found.steps if step.at), default=found.now)
 
 
 def _heading(found: Trace) -> tuple[str, ...]:

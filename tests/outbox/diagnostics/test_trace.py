@@ -249,7 +249,7 @@ def test_events_are_found_by_topic_and_key(harness: RelayHarness, monkeypatch: p
     assert [event["id"] for event in found] == written[:-21:-1]
     lines = [line for line in run(harness, "--key", "9").stdout.splitlines() if not line.startswith(" ")]
     assert len(lines) == 20
-    assert lines[0].split()[2:6] == ["other", "credited", "key", "9"]
+    assert lines[-1].split()[2:6] == ["other", "credited", "key", "9"]
     assert run(harness, "--key", "10").exit_code == 3
     monkeypatch.setattr("outbox.diagnostics.read.search._PAGE", 2)
     assert not trace_history(harness.settings(), EventFilter(key="9"), search_seconds=-1).searched

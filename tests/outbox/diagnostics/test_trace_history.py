@@ -130,6 +130,19 @@ def test_argument_is_a_key_unless_it_is_only_an_id(team):
     assert (row["position"], row["topic"], row["type"], row["payload_bytes"]) == (3, "orders", "placed", 8)
 
 
+def test_text_tells_the_story_in_order_and_json_lists_the_newest_first(team):
+    orders = team("outbox", "consumer")
+    late, soon = event(run_at=timedelta(hours=2)), event(run_at=timedelta(hours=1))
+    first, reply, last = event(), event("refused", "payments"), event()
+    write(orders, late, soon, first)
+    team("outbox").publish(reply)
+    consume(orders, "billing", "payments")
+    write(orders, last)
+    headings = [line for line in orders.run("trace", KEY).stdout.splitlines() if not line.startswith(" ")]
+    assert [line.split()[-1] for line in headings] == [str(each.id) for each in (first, reply, last, soon, late)]
+    assert list(listed(orders.run("trace", KEY, "--json")))[:2] == [str(last.id), str(first.id)]
+
+
 def test_context_search_matches_only_whole_values_of_the_context(team):
     orders = team("outbox", "consumer")
     wanted = event("refused")
