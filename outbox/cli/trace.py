@@ -71,8 +71,11 @@ def trace(
     """
     from outbox.envelope.event_filter import EventFilter
 
-    if (id is None) == (topic is None and key is None and not context):
-        raise WrongCommandLine("specify either an event ID or key, or any of --topic, --key and --context")
+    has_filter = topic is not None or key is not None or bool(context)
+    if id is None and not has_filter:
+        raise WrongCommandLine("specify an event ID or key, or any of --topic, --key and --context")
+    if id is not None and has_filter:
+        raise WrongCommandLine("an argument cannot be combined with --topic, --key or --context; give a key with --key")
     for name, text in (("ID", id), ("--topic", topic), ("--key", key)):
         if text and storable(text) != text:  # undecodable terminal input arrives as lone surrogates
             raise WrongCommandLine(f"{name}: must be Unicode text without NUL")
@@ -112,7 +115,7 @@ def _trace_id(text: str, schema: str | None, payload: bool, seconds: float) -> T
     from outbox.diagnostics.trace import trace as trace_event
 
     try:
-        event_id = uuid.UUID(text)
+        event_id = uuid.UUID(text.strip())
     except ValueError:
         return None
     settings = relay_settings(schema)
@@ -122,13 +125,13 @@ def _trace_id(text: str, schema: str | None, payload: bool, seconds: float) -> T
 
 def _trace_id_or_key(text: str, schema: str | None, payload: bool, seconds: float, as_json: bool) -> None:
     """Trace the event with this ID. If there is none, or its ID is also its key, trace the events of that key."""
-    from outbox.diagnostics.trace import EventHistory
+    from outbox.diagnostics.trace import EventHistory, usual_key
     from outbox.envelope.event_filter import EventFilter
 
     found = _trace_id(text, schema, payload, seconds)
     is_event = found is not None and found.known
     history = EventHistory()
-    if not is_event or (found and found.subject and found.subject.key == text):
+    if not is_event or (found and found.subject and found.subject.key in (text, usual_key(text))):
         history = _search(EventFilter(key=text), schema, seconds)
     is_key = _has_results(history, as_json)
     if as_json:
@@ -143,7 +146,8 @@ def _trace_id_or_key(text: str, schema: str | None, payload: bool, seconds: floa
     limits = [*(found.database_errors if found else ()), *_limit_lines(history)]
     _print_lines(dict.fromkeys(limits), err=True)
     if not (found or is_key):
-        typer.echo(_NO_MATCH, err=True)
+        hint = "; to search for a context value, use --context" if "=" in text else ""
+        typer.echo(_NO_MATCH + hint, err=True)
     if not (is_event or is_key):
         raise typer.Exit(_NOT_FOUND)
 

@@ -4,8 +4,10 @@ from __future__ import annotations
 
 import uuid
 from collections.abc import Callable
+from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from datetime import datetime
+from functools import partial
 
 from outbox.diagnostics.connections import Site, opened_site
 from outbox.diagnostics.facts import is_server_error
@@ -31,7 +33,7 @@ from outbox.extension import KeyVersion
 from outbox.settings import RelaySettings
 from outbox.store import OutboxRow
 
-__all__ = ["EventHistory", "Trace", "trace", "trace_history"]
+__all__ = ["EventHistory", "Trace", "trace", "trace_history", "usual_key"]
 
 #: Response timeouts.
 _REDIS_SECONDS, _DATABASE_SECONDS = 1.0, 10.0
@@ -125,34 +127,61 @@ def trace_history(
     """Trace a page of the wanted events. See `trace`.
 
     A key or context value also finds the failed events that this outbox no longer has, or that another one recorded.
+    If a key finds nothing, its `usual_key` is searched too.
     """
     with opened_site(settings, consumer_schema, _REDIS_SECONDS, _DATABASE_SECONDS) as site:
-        delayed = find_delayed(site, wanted, search_seconds) if before is None else Delayed()
-        newest = find_newest(site, wanted, before, search_seconds)
-        events: dict[uuid.UUID, OutboxRow | None] = {event.id: event for event in newest.events}
-        limit = len(events) + MAX_LISTED
-        failures = Failures()
-        if before is None and (wanted.key is not None or wanted.context):
-            failures = read_failed_events(site, databases, wanted, limit, search_seconds)
-        events |= {event_id: None for event_id in (*delayed.rows, *failures.ids) if event_id not in events}
-        search = Search(events, delayed.rows, wanted.key, newest.next_before is None, settings)
-        page = _trace_events(site, search, databases, cached_status())
-        with site.timeout():
-            searched_since = site.store.events.time_at(site.connection, newest.next_before or 0) if site.store else None
-        searched = {"the delayed events": delayed.searched, "the consumers' failures": failures.searched}
-        return replace(
-            page,
-            traces=[each for each in page.traces if each.known],  # a failure may have been a leftover row
-            database_errors=list(dict.fromkeys([*delayed.errors, *failures.errors, *page.database_errors])),
-            versions=[each for each in page.versions if wanted.topic in (None, each.topic)],
-            searched=newest.searched,
-            next_before=newest.next_before,
-            searched_since=searched_since,
-            has_more_delayed=delayed.has_more,
-            has_more_failures=len(failures.ids) >= limit,
-            timed_out=[subject for subject, is_searched in searched.items() if not is_searched],
-            has_outbox=site.store is not None,
-        )
+        search = partial(_read_history, site, settings, before, search_seconds, databases, cached_status)
+        exact = search(wanted)
+        if wanted.key is None or usual_key(wanted.key) == wanted.key or exact.traces or exact.versions:
+            return exact
+        usual = search(replace(wanted, key=usual_key(wanted.key)))
+        if usual.traces or usual.versions:
+            return usual
+        return max(exact, usual, key=lambda each: each.next_before or 0)  # the next page must skip nothing of either
+
+
+def usual_key(text: str) -> str:
+    """Return a pasted key without surrounding spaces, and a UUID in the form in which `Event` stores one."""
+    with suppress(ValueError):
+        return str(uuid.UUID(text.strip()))
+    return text.strip()
+
+
+def _read_history(
+    site: Site,
+    settings: RelaySettings,
+    before: int | None,
+    search_seconds: float,
+    databases: QueryDatabases | None,
+    cached_status: Callable[[], Status | None],
+    wanted: EventFilter,
+) -> EventHistory:
+    delayed = find_delayed(site, wanted, search_seconds) if before is None else Delayed()
+    newest = find_newest(site, wanted, before, search_seconds)
+    events: dict[uuid.UUID, OutboxRow | None] = {event.id: event for event in newest.events}
+    limit = len(events) + MAX_LISTED
+    failures = Failures()
+    if before is None and (wanted.key is not None or wanted.context):
+        failures = read_failed_events(site, databases, wanted, limit, search_seconds)
+    events |= {event_id: None for event_id in (*delayed.rows, *failures.ids) if event_id not in events}
+    search = Search(events, delayed.rows, wanted.key, newest.next_before is None, settings)
+    page = _trace_events(site, search, databases, cached_status())
+    with site.timeout():
+        searched_since = site.store.events.time_at(site.connection, newest.next_before or 0) if site.store else None
+    searched = {"the delayed events": delayed.searched, "the consumers' failures": failures.searched}
+    return replace(
+        page,
+        traces=[each for each in page.traces if each.known],  # a failure may have been a leftover row
+        database_errors=list(dict.fromkeys([*delayed.errors, *failures.errors, *page.database_errors])),
+        versions=[each for each in page.versions if wanted.topic in (None, each.topic)],
+        searched=newest.searched,
+        next_before=newest.next_before,
+        searched_since=searched_since,
+        has_more_delayed=delayed.has_more,
+        has_more_failures=len(failures.ids) >= limit,
+        timed_out=[subject for subject, is_searched in searched.items() if not is_searched],
+        has_outbox=site.store is not None,
+    )
 
 
 def _trace_events(

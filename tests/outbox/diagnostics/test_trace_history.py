@@ -143,6 +143,31 @@ def test_text_tells_the_story_in_order_and_json_lists_the_newest_first(team):
     assert list(listed(orders.run("trace", KEY, "--json")))[:2] == [str(last.id), str(first.id)]
 
 
+def test_key_is_found_as_people_paste_it(team):
+    orders = team("outbox")
+    key, upper_key = "3f2b8c1e-9d4a-4e6b-8a7c-1234567890ab", "AAAAAAAA-9D4A-4E6B-8A7C-1234567890AB"
+    lower, upper = event(key=uuid.UUID(key)), event(key=upper_key)
+    plain, spaced = event(key="o1"), event(key="o1 ")
+    write(orders, lower, upper, plain, spaced, event(key=upper_key.lower()))
+    browser = browse(orders)
+    cases = {key.upper(): lower, f" {key} ": lower, key.replace("-", ""): lower, " o1": plain}
+    exact = {upper_key: upper, "o1 ": spaced}
+    for text, wanted in (cases | exact).items():
+        for form in ([text], ["--key", text]):
+            assert list(listed(orders.run("trace", *form, "--json"))) == [str(wanted.id)], form
+        assert list(outcomes(browser.get("/event", query_string={"key": text}).text)) == [str(wanted.id)]
+    assert list(outcomes(browser.get(f"/event?id={key.upper()}").text)) == [str(lower.id)]
+    assert json.loads(orders.run("trace", f" {plain.id} ", "--json").stdout)["known"]
+
+
+def test_misplaced_argument_names_the_option_to_use(team):
+    orders = team("outbox")
+    result = orders.run("trace", "tenant=acme")
+    assert (result.exit_code, "use --context" in result.stderr) == (3, True)
+    assert "--context" not in orders.run("trace", "o1").stderr
+    assert "give a key with --key" in str(orders.run("trace", "o1", "--topic", "orders").exception)
+
+
 def test_context_search_matches_only_whole_values_of_the_context(team):
     orders = team("outbox", "consumer")
     wanted = event("refused")
