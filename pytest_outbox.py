@@ -33,7 +33,6 @@ if TYPE_CHECKING:
     import psycopg
     import sqlalchemy
 
-    from consumer import Consumer
     from outbox.embedded import EmbeddedServer
     from outbox.testing import CapturedEvents
 
@@ -125,6 +124,7 @@ def outbox_run(
     from contextvars import copy_context
     from unittest.mock import patch
 
+    from consumer import Consumer
     from consumer.handlers.enqueueing import running_loop
     from consumer.testing.clocks import warn_about_test_clock
     from consumer.testing.conversation import Conversation
@@ -138,6 +138,11 @@ def outbox_run(
     def run(*consumers: Consumer, follow: bool = False, advance: timedelta | None = None) -> Counter[str]:
         check_advance(advance)
         for consumer in consumers:
+            if not isinstance(consumer, Consumer):
+                raise TypeError(
+                    "each argument must be a Consumer, as in outbox_run(a, b, advance=timedelta(minutes=15)), "
+                    f"got {type(consumer).__name__}"
+                )
             servers.add_database(consumer)
         warn_about_test_clock(servers, delays.advanced + (advance or timedelta(0)))
         conversation = Conversation(servers, delays, consumers)

@@ -183,6 +183,12 @@ def test_bad_advance_is_refused(outbox_run, advance, error):
         outbox_run(advance=advance)
 
 
+@pytest.mark.parametrize("argument", [[Consumer("a", topics=["a"])], MINUTE])
+def test_argument_that_is_no_consumer_is_refused(outbox_run, argument):
+    with pytest.raises(TypeError, match="each argument must be a Consumer"):
+        outbox_run(argument)
+
+
 def test_async_test_follows_async_handlers(outbox_engine, outbox_run):
     engine = create_async_engine(outbox_engine.url, poolclass=NullPool)
     app = Consumer("a", topics=["a"], database=engine)
