@@ -101,6 +101,7 @@ def outbox_events(request: pytest.FixtureRequest) -> Iterator[CapturedEvents]:
 
 @pytest.fixture
 def outbox_run(
+    request: pytest.FixtureRequest,
     outbox_database_url: str,
     outbox_redis_url: str,
     outbox_key_prefix: str,
@@ -132,7 +133,8 @@ def outbox_run(
     from consumer.testing.events import check_advance
     from consumer.testing.servers import Servers
 
-    servers = Servers(outbox_database_url, outbox_redis_url, outbox_key_prefix, _outbox_find_database)
+    is_flushed = partial(_is_flushed_by_django, request)
+    servers = Servers(outbox_database_url, outbox_redis_url, outbox_key_prefix, _outbox_find_database, is_flushed)
     delays = Delays(servers)
 
     def run(*consumers: Consumer, follow: bool = False, advance: timedelta | None = None) -> Counter[str]:
@@ -156,6 +158,17 @@ def outbox_run(
 
     with patch("consumer.jobs._overrides", servers.consumer_fields):
         yield run
+
+
+def _is_flushed_by_django(request: pytest.FixtureRequest, alias: str) -> bool:
+    """Return whether pytest-django empties a database after this test, which proves that it has no real data."""
+    if "django_db_setup" not in request.fixturenames:  # without the plugin, the marker has no effect
+        return False
+    marker = request.node.get_closest_marker("django_db")
+    options = marker.kwargs if marker else {}
+    aliases = options.get("databases") or ["default"]
+    is_transactional = options.get("transaction") or "transactional_db" in request.fixturenames
+    return bool(is_transactional) and (aliases == "__all__" or alias in aliases)
 
 
 @pytest.fixture

@@ -22,31 +22,42 @@ from outbox.settings.application import configured_schema, stated_schema
 class Servers:
     """The servers of one test.
 
-    A consumer's ``database`` is used only if the tests have created it. A relay on any other could take an
-    application's real events, so that consumer gets `database_url`, and its worker reports the mismatch.
+    A consumer's ``database`` is used only if the tests have created it or will empty it. A relay on any other could
+    take an application's real events, so that consumer gets `database_url`, and its worker reports the mismatch.
 
     Args:
         database_url: The test's own database.
         find_database: Returns the URL of the database with a given name, or None unless the tests have created it.
+        is_flushed: Returns whether the database with a given Django alias is emptied after the test.
 
     Attributes:
         database_urls: The test's own database, and that of each consumer which the test has run.
     """
 
     def __init__(
-        self, database_url: str, redis_url: str, key_prefix: str, find_database: Callable[[str], str | None]
+        self,
+        database_url: str,
+        redis_url: str,
+        key_prefix: str,
+        find_database: Callable[[str], str | None],
+        is_flushed: Callable[[str], bool],
     ) -> None:
         self.redis_url = redis_url
         self.key_prefix = key_prefix
         self.database_urls = {_name(database_url): database_url}
         self._own_url = database_url
         self._find_database = find_database
+        self._is_flushed = is_flushed
 
     def add_database(self, consumer: Consumer) -> str:
         """Include a consumer's database in the test, and return its URL."""
-        name = _database_name(consumer)
-        if name and name not in self.database_urls and (url := self._find_database(name)):
-            self.database_urls[name] = url
+        url = _database_url(consumer)
+        name = _name(url)
+        if name and name not in self.database_urls:
+            if isinstance(consumer.database, str) and self._is_flushed(consumer.database):
+                self.database_urls[name] = url
+            elif created_url := self._find_database(name):
+                self.database_urls[name] = created_url
         return self.database_urls.get(name, self._own_url)
 
     def consumer_fields(self, consumer: Consumer) -> dict[str, Any]:
@@ -91,11 +102,11 @@ def connect(url: str) -> psycopg.Connection[Any]:
     return connections.connect(url, "outbox_run", autocommit=True)
 
 
-def _database_name(consumer: Consumer) -> str:
-    """Return the name of a consumer's ``database``, or an empty string."""
+def _database_url(consumer: Consumer) -> str:
+    """Return the URL of a consumer's ``database``, or an empty string."""
     if consumer.database is not None:
         with suppress(SettingsError):  # its lifespan may configure it, and otherwise its worker raises this again
-            return _name(open_database(consumer.database).url())
+            return open_database(consumer.database).url()
     return ""
 
 

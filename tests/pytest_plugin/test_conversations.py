@@ -304,3 +304,65 @@ def test_django_tests_share_no_time_and_no_delayed_events(tmp_path, postgres_url
     files = {"test_shop.py": _DJANGO}
     status, output = run_pytest(tmp_path, files=files, DATABASE_URL=postgres_url, REDIS_URL=redis_url)
     assert (status, "4 passed" in output) == (0, True), output
+
+
+# The database exists before the run, as with --reuse-db. The marker and the fixture have pytest-django's names.
+_PYTEST_DJANGO = """
+import os
+from datetime import timedelta
+import django, pytest
+from django.conf import settings
+from django.db import connection, transaction
+from psycopg.conninfo import conninfo_to_dict
+from consumer import Consumer
+from outbox import Event, record
+from outbox.errors import SettingsError
+
+options = conninfo_to_dict(os.environ["SHOP_URL"])
+database = {"ENGINE": "django.db.backends.postgresql", "NAME": options.pop("dbname"), "OPTIONS": options}
+settings.configure(DATABASES={"default": database, "other": {"ENGINE": "django.db.backends.sqlite3"}})
+django.setup()
+orders = Consumer("orders", topics=["orders"], database="default")
+orders.on("overdue")(lambda event: None)
+
+@pytest.fixture
+def django_db_setup(): ...
+
+@pytest.fixture
+def transactional_db(django_db_setup): ...
+
+def is_delivered(outbox_run):
+    with transaction.atomic():
+        record(connection, Event(topic="orders", type="overdue", payload={}, run_at=timedelta(minutes=15)))
+    try:
+        return outbox_run(orders, advance=timedelta(minutes=15)) == {"applied": 1}
+    except SettingsError:
+        assert connection.cursor().execute("DELETE FROM outbox_delayed").rowcount == 1
+        return False
+
+@pytest.mark.django_db(transaction=True)
+def test_without_the_plugin(outbox_run):
+    assert not is_delivered(outbox_run)
+
+@pytest.mark.django_db
+def test_that_keeps_the_data(django_db_setup, outbox_run):
+    assert not is_delivered(outbox_run)
+
+@pytest.mark.django_db(transaction=True, databases=["other"])
+def test_of_another_database(django_db_setup, outbox_run):
+    assert not is_delivered(outbox_run)
+
+@pytest.mark.django_db(transaction=True)
+def test_marker(django_db_setup, outbox_run):
+    assert is_delivered(outbox_run)
+
+def test_fixture(transactional_db, outbox_run):
+    assert is_delivered(outbox_run)
+"""
+
+
+def test_django_database_is_used_only_if_pytest_django_empties_it(tmp_path, postgres_url, redis_url, database_url):
+    files = {"test_shop.py": _PYTEST_DJANGO}
+    servers = {"DATABASE_URL": postgres_url, "REDIS_URL": redis_url, "SHOP_URL": database_url}
+    status, output = run_pytest(tmp_path, files=files, **servers)
+    assert (status, "5 passed" in output) == (0, True), output
