@@ -189,6 +189,11 @@ CASES = {
             "unknown",
             "whose ledger has no row",
         ),
+        "in the ledger, and ignored since a split": (
+            traced(ledger=ledger(), site=reporting(ignored_types=["*"])),
+            "done",
+            "applied or skipped by store, which now ignores this type",
+        ),
         "ignored, but undelivered": (traced(UNDELIVERED, site=reporting(ignored_types=["*"])), "open", "not yet"),
         "acknowledged and trimmed": (traced(TRIMMED, acked=5), "unknown", "whose ledger has no row"),
         "acknowledged in a deleted batch": (traced(TRIMMED, batch=None), "unknown", "whose ledger has no row"),
