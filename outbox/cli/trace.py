@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import base64
+import heapq
 import json
 import uuid
 from collections.abc import Iterable, Iterator, Sequence
@@ -56,9 +57,9 @@ def trace(
     """Trace events through the outbox, the stream or queue, and the consumers. Read-only.
 
     With an event's ID, shows each of its steps, and the next step or the problem. With a key, --topic or --context,
-    shows the newest 20 matching events and each one's outcome in each consumer. A key or context value also finds
-    waiting delayed events, and other outboxes' events that have failed in this database. For a consumer with another
-    database, it shows the outcome that its workers report.
+    shows the newest 20 matching events and each one's outcome in each consumer. The text lists them oldest first, and
+    --json newest first. A key or context value also finds waiting delayed events, and other outboxes' events that have
+    failed in this database. For a consumer with another database, it shows the outcome that its workers report.
 
     Exit code 0: an event was found; 3: none was.
 
@@ -70,8 +71,11 @@ def trace(
     """
     from outbox.envelope.event_filter import EventFilter
 
-    if (id is None) == (topic is None and key is None and not context):
-        raise WrongCommandLine("specify either an event ID or key, or any of --topic, --key and --context")
+    has_filter = topic is not None or key is not None or bool(context)
+    if id is None and not has_filter:
+        raise WrongCommandLine("specify an event ID or key, or any of --topic, --key and --context")
+    if id is not None and has_filter:
+        raise WrongCommandLine("an argument cannot be combined with --topic, --key or --context; give a key with --key")
     for name, text in (("ID", id), ("--topic", topic), ("--key", key)):
         if text and storable(text) != text:  # undecodable terminal input arrives as lone surrogates
             raise WrongCommandLine(f"{name}: must be Unicode text without NUL")
@@ -111,7 +115,7 @@ def _trace_id(text: str, schema: str | None, payload: bool, seconds: float) -> T
     from outbox.diagnostics.trace import trace as trace_event
 
     try:
-        event_id = uuid.UUID(text)
+        event_id = uuid.UUID(text.strip())
     except ValueError:
         return None
     settings = relay_settings(schema)
@@ -121,13 +125,13 @@ def _trace_id(text: str, schema: str | None, payload: bool, seconds: float) -> T
 
 def _trace_id_or_key(text: str, schema: str | None, payload: bool, seconds: float, as_json: bool) -> None:
     """Trace the event with this ID. If there is none, or its ID is also its key, trace the events of that key."""
-    from outbox.diagnostics.trace import EventHistory
+    from outbox.diagnostics.trace import EventHistory, usual_key
     from outbox.envelope.event_filter import EventFilter
 
     found = _trace_id(text, schema, payload, seconds)
     is_event = found is not None and found.known
     history = EventHistory()
-    if not is_event or (found and found.subject and found.subject.key == text):
+    if not is_event or (found and found.subject and found.subject.key in (text, usual_key(text))):
         history = _search(EventFilter(key=text), schema, seconds)
     is_key = _has_results(history, as_json)
     if as_json:
@@ -142,7 +146,8 @@ def _trace_id_or_key(text: str, schema: str | None, payload: bool, seconds: floa
     limits = [*(found.database_errors if found else ()), *_limit_lines(history)]
     _print_lines(dict.fromkeys(limits), err=True)
     if not (found or is_key):
-        typer.echo(_NO_MATCH, err=True)
+        hint = "; to search for a context value, use --context" if "=" in text else ""
+        typer.echo(_NO_MATCH + hint, err=True)
     if not (is_event or is_key):
         raise typer.Exit(_NOT_FOUND)
 
@@ -164,14 +169,27 @@ def _print_lines(lines: Iterable[str], err: bool = False) -> None:
 def _history_lines(history: EventHistory) -> Iterator[str]:
     from outbox.cli.status_text import table_lines
 
-    headings = table_lines([_heading(each) for each in history.traces])
-    for heading, found in zip(headings, history.traces, strict=True):
+    traces = _oldest_first(history.traces)
+    headings = table_lines([_heading(each) for each in traces])
+    for heading, found in zip(headings, traces, strict=True):
         yield heading
         for step in found.outcomes:
             yield f"  {_MARKS[step.state]} {step.text}"
             if step.do:
                 yield f"      -> {step.do}"
     yield from _version_lines(history.versions)
+
+
+def _oldest_first(traces: Sequence[Trace]) -> list[Trace]:
+    """Keep the outbox's order, place the failures of other events in it by time, and end with those that wait."""
+    stored = [each for each in reversed(traces) if each.event]
+    failed = sorted((each for each in traces if not (each.event or each.delayed)), key=_first_time)
+    delayed = [each for each in traces if each.delayed and not each.event]
+    return [*heapq.merge(stored, failed, key=_first_time), *delayed]
+
+
+def _first_time(found: Trace) -> datetime:
+    return min((step.at for step in found.steps if step.at), default=found.now)
 
 
 def _heading(found: Trace) -> tuple[str, ...]:

@@ -70,6 +70,7 @@ class GroupTrace:
         by: The process that has owned the pending delivery for `seconds`, after `count` deliveries.
         gap: For ``skipped``, the gap that contains the event.
         reported: What the consumer's report says, if its database was not read.
+        is_ignored: Whether the consumer's last report says that it ignores the event's type.
     """
 
     name: str
@@ -79,6 +80,7 @@ class GroupTrace:
     count: int = 0
     gap: GapSummary | None = None
     reported: ReportedOutcome | None = None
+    is_ignored: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -379,6 +381,10 @@ def _ledger_steps(found: Trace, row: LedgerRow) -> Iterator[TraceStep]:
             yield TraceStep(row.processed_at, "consumer", text, "past", consumer=name)
     elif row.outcome == "stale":
         yield _stale_step(found, row)
+    elif row.outcome == "applied" and any(each.name == name and each.is_ignored for each in found.groups):
+        # A clone's ledger has the old consumer's rows, and a requeued event that is skipped also counts as applied.
+        text = f"applied or skipped by {name}, which now ignores this type"
+        yield TraceStep(row.processed_at, "consumer", text, consumer=name)
     elif row.outcome != "waiting":
         yield TraceStep(row.processed_at, "consumer", f"{row.outcome} by {name}", consumer=name)
 
@@ -489,7 +495,9 @@ def _delivery_step(found: Trace, group: GroupTrace, done: bool) -> TraceStep:
         reason = describe_undecided(group.reported) if group.reported else "its database is not available here"
         text = f"acknowledged by {name}; the outcome is unknown, because {reason}"
         return TraceStep(None, "consumer", text, "unknown", _ask(found, name, "the outcome"))
-    do = "the consumer ignores this type, the row has expired, or the event predates the consumer"
+    if group.is_ignored:  # an ignored event gets no ledger row
+        return TraceStep(None, "consumer", f"finished by {name}, which ignores this type")
+    do = "the consumer may have ignored this type, the row may have expired, or the event may predate the consumer"
     return TraceStep(None, "consumer", f"acknowledged by {name}, whose ledger has no row for it", "unknown", do)
 
 
