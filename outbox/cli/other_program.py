@@ -9,7 +9,7 @@ from typer.core import TyperGroup
 #: The commands that only one program has. They are listed, because `outbox` cannot import `consumer`.
 COMMANDS: Final = {
     "outbox": "acl asyncapi dashboard dev drop-group new-epoch queues record-rows relay replay retire top trace",
-    "consumer": "adopt dead forget gaps give-up jobs pause reconcile resume resync retry run waiting",
+    "consumer": "adopt clone dead forget gaps give-up jobs pause reconcile resume resync retry run waiting",
 }
 
 

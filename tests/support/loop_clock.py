@@ -39,6 +39,7 @@ TIMER_MODULES = (
     "consumer.worker.restores.gaps",
     "outbox.postgres.partitions",
     "outbox.relay.context",
+    "outbox.relay.delayed_events",
     "outbox.relay.delayed_jobs",
     "outbox.relay.inspection",
     "outbox.relay.loop",

@@ -166,7 +166,7 @@ def test_all_script_commands_are_allowed() -> None:
         called = re.findall(r"call\('([A-Z]+)'(?:, '([A-Z]+)')?", script.read_text())
         assert called or script.name == "queue_hold.lua"
         names = {"|".join(filter(None, arguments)).lower() for arguments in called}
-        role = "outbox_consumer" if script.name in ("hold.lua", "queue_claim.lua") else "outbox_relay"
+        role = "outbox_consumer" if script.name in ("clone.lua", "hold.lua", "queue_claim.lua") else "outbox_relay"
         assert names <= allowed[role], script.name
 
 
