@@ -20,6 +20,7 @@ from consumer.ledger import DeadLetter
 from consumer.ledger.dead_letters import pending_retry
 from consumer.processing.failures.policy import MAX_CALLBACK_STARTS, describe
 from consumer.processing.outcomes import DEAD, DUPLICATE, RETRY, Cause, Item, Outcome
+from outbox.transport import is_queue
 
 _RETRY_SECONDS = 1.0
 
@@ -30,10 +31,19 @@ def resolve_dead_letters(consumer: Consumer, outcomes: Mapping[Item, Outcome]) -
     for item, outcome in outcomes.items():
         if outcome is not DUPLICATE and (letter := item.pending_dead_letter):
             changed[item] = _finish(item, letter)
-        elif outcome is DEAD and consumer.dead_callback and item.event and item.dead_letter:
+        elif outcome is DEAD and consumer.dead_callback and item.dead_letter and _is_own(consumer, item):
             item.next_retry = pending_retry(item.dead_letter)
             changed[item] = RETRY
     return changed
+
+
+def _is_own(consumer: Consumer, item: Item) -> bool:
+    """Return whether this consumer should compensate for the event. After a split, another may have applied it."""
+    event = item.event
+    if event is None or consumer.handler_table.ignores(event.topic, event.type):
+        return False
+    awaited_handler = item.dead_letter is not None and item.dead_letter.reason == "no_handler"
+    return not awaited_handler or event.topic in consumer.topics or is_queue(event.topic)
 
 
 def bound_callback(item: Item) -> Registered | None:

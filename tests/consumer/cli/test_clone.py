@@ -46,6 +46,7 @@ class Site:
         self.order = Order.ANY
         self.errors = {}  # by event ID
         self.applied = {"old": [], "new": []}
+        self.compensated = None  # if it is a list, the consumers have an on_dead callback that appends to it
         self._versions = {}
 
     def publish(self, type="moves", key="a", error=None):
@@ -55,24 +56,28 @@ class Site:
         self.errors[event_id] = error
         return event_id
 
-    def worker(self, name, *types):
+    def worker(self, name, *types, topic=TOPIC, **settings):
         def handle(event, session):
             if error := self.errors[str(event.id)]:
                 raise error("not yet")
             note(event, session)
             self.applied[name].append(str(event.id))
 
-        consumer = Consumer(name, topics=[TOPIC], retry=Retry(attempts=9, first_seconds=3600, longest_seconds=3600))
+        consumer = Consumer(name, topics=[topic], retry=Retry(attempts=9, first_seconds=3600, longest_seconds=3600))
         for type in ("stays", "moves"):
             if type in types:
                 options = {"across_types": False} if self.order is Order.LATEST else {}
                 consumer.on(type, order=self.order, **options)(handle)
-            elif self.order is Order.NEXT:
+            elif topic == TOPIC and self.order is Order.NEXT:
                 consumer.ignore(type, order=Order.NEXT)
-            else:
+            elif topic == TOPIC:
                 consumer.ignore(type)
+        if topic != TOPIC:
+            consumer.ignore("*")
+        if self.compensated is not None:
+            consumer.on_dead(lambda event, failure: self.compensated.append((name, event.type)))
         timing = {"takeover_seconds": 600, "block_seconds": 0.001, "check_seconds": 0.05}
-        worker = Worker(consumer, ConsumerSettings(**self.settings, **timing, lanes=LANES))
+        worker = Worker(consumer, ConsumerSettings(**self.settings, **timing, **settings, lanes=LANES))
         self._stack.callback(worker.close)
         return worker
 
@@ -191,6 +196,35 @@ def test_split_applies_each_event_once(new_site, order):
     assert not site.one("SELECT count(*) FROM dead_letters")
     if order in (Order.KEY, Order.NEXT):
         assert site.applied["new"].index(expected["moves"][0]) < site.applied["new"].index(expected["moves"][1])
+
+
+@pytest.mark.long
+def test_only_the_consumer_that_handles_a_type_compensates_for_its_missing_version(new_site):
+    site = new_site()
+    site.order = Order.NEXT
+    site.publish("stays", error=Reject)
+    site.publish("moves")
+    site.run_old()
+    site.clone()
+    site.compensated = []
+    site.db.execute("UPDATE message_failures SET next_attempt_at = now(), give_up_at = now()")
+    workers = site.worker("old", "stays"), site.worker("new", "moves")
+    site.shards.run(*workers, until=lambda: site.one("SELECT count(*) FROM dead_letters") == 4)
+    assert site.compensated == [("new", "moves")]
+
+
+@pytest.mark.long
+def test_consumer_that_leaves_a_topic_to_its_clone_does_not_compensate_for_its_retry(new_site):
+    site = new_site()
+    event_id = site.publish(error=ValueError)
+    site.run_old()
+    site.clone()
+    site.compensated = []
+    site.errors[event_id] = None
+    site.db.execute("UPDATE message_failures SET next_attempt_at = now()")
+    site.finish(site.worker("old", topic="other", no_handler_seconds=0.01), site.worker("new", "moves"))
+    assert site.compensated == []
+    assert site.db.execute("SELECT consumer, reason FROM dead_letters").fetchall() == [("old", "no_handler")]
 
 
 @pytest.mark.long
