@@ -2,6 +2,7 @@
 
 `consumer.ledger.cloning` states the invariants of the rows. In addition:
 
+* Nothing changes until the relays have replied. With a wrong Redis, the command would not see the running workers.
 * Workers are looked for again after the pauses have committed. One that starts later reads its pause first.
 * The new group is never ahead of the old one, and the ledger deduplicates whatever lies between them.
 * The clone finishes only after each relay has declared the new group. The outbox then keeps its events, and publishes
@@ -21,8 +22,9 @@ from consumer.ledger.cloning import Cloning, is_clone, unfinished_clone
 from consumer.ledger.gaps import pending_streams
 from consumer.ledger.outboxes import KnownOutboxes
 from consumer.ledger.pauses import Pauses
+from consumer.operations.feeds import find_refused
 from outbox import clock
-from outbox.errors import SettingsError
+from outbox.errors import SettingsError, TransportError
 from outbox.transport import CONSUMER_NAME, Router, is_queue, topic_of
 from outbox.transport.naming import outbox_of, replay_stream_of
 from outbox.transport.redis.backfill import BackfillRequest
@@ -85,6 +87,7 @@ class Clone:
             )
         self._ledger.restores.require_complete(self._connection)
         streams = self._streams()
+        self._require_same_environment(streams)
         new_pause = Pauses(self._new, self._schema).current(self._connection)
         is_repeated = unfinished_clone(self._new, new_pause) == self._queries.command
         if not is_repeated:
@@ -99,9 +102,11 @@ class Clone:
         """Make the clone, and yield the number of rows copied so far after each step.
 
         Raises:
-            SettingsError: A worker has started, the old consumer has changed, or a relay does not reply. The clone is
-                then unfinished, as after any other error, and can be repeated.
+            SettingsError: A worker has started, the old consumer has changed, or a relay does not reply. The clone may
+                then be unfinished, as after any other error, and can be repeated.
         """
+        self._ask_relays(plan.streams)
+        self._require_same_environment(plan.streams)  # the relays may have refilled an empty Redis
         self._require_stopped()  # the operator may have taken a while to confirm
         if not plan.is_repeated:
             self._require_unused_name(plan.streams)
@@ -111,7 +116,7 @@ class Clone:
         self._require_copyable(streams)
         yield 0
         streams = [stream for stream in streams if self._transport.streams.clone_group(self._old, self._new, stream)]
-        self._declare(streams)
+        self._ask_relays(streams, clone_of=self._old)
         self._report(streams)
         yield 0
         for _ in self._queries.delete_pages(self._connection, attempt):
@@ -155,6 +160,18 @@ class Clone:
     def _positions(self) -> dict[str, str | None]:
         return dict(Checkpoints(self._old, self._schema).load(self._connection, []).positions)
 
+    def _require_same_environment(self, streams: list[str]) -> None:
+        """Refuse a Redis whose streams another outbox publishes, or only another database has read."""
+        replies = self._transport.checkpoints.read(self._old, streams).values()
+        found = [reply for reply in replies if not isinstance(reply, TransportError)]
+        writers = {checkpoint.writer for stream in found for checkpoint in stream.checkpoints}
+        known = Checkpoints(self._old, self._schema).load(self._connection, writers).seqs
+        if (writers and not known) or find_refused(self._connection, self._transport, self._old, self._schema):
+            raise SettingsError(
+                f"consumer {self._old} has not used this Redis together with this database. Check DATABASE_URL, "
+                "REDIS_URL and OUTBOX_KEY_PREFIX. If a server was restored or replaced, first run the consumer with it"
+            )
+
     def _require_unused_name(self, streams: list[str]) -> None:
         if tables := self._queries.tables_of_new(self._connection):
             raise SettingsError(
@@ -193,19 +210,23 @@ class Clone:
             if (group.pending or group.undelivered) if group else state.length:
                 raise SettingsError(f"stream {stream} has events that were replayed only to {self._old}. {remedy}")
 
-    def _declare(self, streams: list[str]) -> None:
-        """Wait until the relay of each stream that has had events has stored the new group's progress."""
+    def _ask_relays(self, streams: list[str], clone_of: str | None = None) -> None:
+        """Wait for a reply from the relay of each stream that has had events.
+
+        With `clone_of`, the relay first stores the new group's progress. Otherwise it only counts an empty range.
+        """
         channel = self._transport.backfills
         positions = self._positions()
         waiting = [stream for stream in streams if positions.get(stream) or self._transport.inspect(stream).marker]
-        # A relay of 0.8.0 counts an empty range instead, and declares the group when it next inspects the stream.
-        request = BackfillRequest(id=uuid.uuid4(), mode="count", through=0, clone_of=self._old)
+        # A relay of 0.8.0 ignores `clone_of`, and declares the group when it next inspects the stream.
+        request = BackfillRequest(id=uuid.uuid4(), mode="count", through=0, clone_of=clone_of)
         deadline = clock.monotonic() + _RELAY_SECONDS
         while waiting:
             if clock.monotonic() > deadline:
                 raise SettingsError(
                     f"no relay has replied for {', '.join(waiting)}, so the outbox may not keep the events that "
-                    f"{self._new} needs. Start the relay, and repeat: {self._queries.command}"
+                    f"{self._new} needs. Check REDIS_URL and OUTBOX_KEY_PREFIX, start the relay, "
+                    f"and repeat: {self._queries.command}"
                 )
             for stream in waiting:
                 channel.send(self._new, stream, request)

@@ -344,10 +344,35 @@ def test_clone_waits_for_the_relay(site, monkeypatch):
         patch.setattr(operation, "_RELAY_SECONDS", -1)
         with pytest.raises(SettingsError, match="no relay has replied"):
             site.clone()
+    assert not Pauses("old").current(site.db)  # with a wrong Redis, its workers may be running
+    assert not any(site.rows("new").values())
+
+    site.outboxes[0].resume()
+    steps = site.begin(1)
+    site.outboxes[0].stop()
+    with monkeypatch.context() as patch:
+        patch.setattr(operation, "_RELAY_SECONDS", -1)
+        with pytest.raises(SettingsError, match="no relay has replied"):
+            list(steps)
     assert Pauses("new").current(site.db)
     site.outboxes[0].resume()
     site.clone()
     assert not Pauses("new").current(site.db)
+
+
+@pytest.mark.long
+@pytest.mark.parametrize(
+    "difference",
+    ["UPDATE consumer_outboxes SET identities = '{another}'", "DELETE FROM consumer_checkpoints"],
+    ids=["another outbox", "another copy of the database"],
+)
+def test_redis_of_another_environment_is_refused(site, difference):
+    site.db.execute("DROP TABLE outbox_epoch CASCADE")  # an outbox in the consumer's own database is always accepted
+    site.db.execute(difference)
+    with pytest.raises(SettingsError, match="REDIS_URL"):
+        site.clone()
+    assert not any(site.rows("new").values())
+    assert not site.transport.streams.has_group("new", f"{TOPIC}:0")
 
 
 @pytest.mark.long
