@@ -46,6 +46,7 @@ class Site:
         self.order = Order.ANY
         self.errors = {}  # by event ID
         self.applied = {"old": [], "new": []}
+        self.compensated = None  # if it is a list, the consumers have an on_dead callback that appends to it
         self._versions = {}
 
     def publish(self, type="moves", key="a", error=None):
@@ -55,24 +56,28 @@ class Site:
         self.errors[event_id] = error
         return event_id
 
-    def worker(self, name, *types):
+    def worker(self, name, *types, topic=TOPIC, **settings):
         def handle(event, session):
             if error := self.errors[str(event.id)]:
                 raise error("not yet")
             note(event, session)
             self.applied[name].append(str(event.id))
 
-        consumer = Consumer(name, topics=[TOPIC], retry=Retry(attempts=9, first_seconds=3600, longest_seconds=3600))
+        consumer = Consumer(name, topics=[topic], retry=Retry(attempts=9, first_seconds=3600, longest_seconds=3600))
         for type in ("stays", "moves"):
             if type in types:
                 options = {"across_types": False} if self.order is Order.LATEST else {}
                 consumer.on(type, order=self.order, **options)(handle)
-            elif self.order is Order.NEXT:
+            elif topic == TOPIC and self.order is Order.NEXT:
                 consumer.ignore(type, order=Order.NEXT)
-            else:
+            elif topic == TOPIC:
                 consumer.ignore(type)
+        if topic != TOPIC:
+            consumer.ignore("*")
+        if self.compensated is not None:
+            consumer.on_dead(lambda event, failure: self.compensated.append((name, event.type)))
         timing = {"takeover_seconds": 600, "block_seconds": 0.001, "check_seconds": 0.05}
-        worker = Worker(consumer, ConsumerSettings(**self.settings, **timing, lanes=LANES))
+        worker = Worker(consumer, ConsumerSettings(**self.settings, **timing, **settings, lanes=LANES))
         self._stack.callback(worker.close)
         return worker
 
@@ -194,6 +199,35 @@ def test_split_applies_each_event_once(new_site, order):
 
 
 @pytest.mark.long
+def test_only_the_consumer_that_handles_a_type_compensates_for_its_missing_version(new_site):
+    site = new_site()
+    site.order = Order.NEXT
+    site.publish("stays", error=Reject)
+    site.publish("moves")
+    site.run_old()
+    site.clone()
+    site.compensated = []
+    site.db.execute("UPDATE message_failures SET next_attempt_at = now(), give_up_at = now()")
+    workers = site.worker("old", "stays"), site.worker("new", "moves")
+    site.shards.run(*workers, until=lambda: site.one("SELECT count(*) FROM dead_letters") == 4)
+    assert site.compensated == [("new", "moves")]
+
+
+@pytest.mark.long
+def test_consumer_that_leaves_a_topic_to_its_clone_does_not_compensate_for_its_retry(new_site):
+    site = new_site()
+    event_id = site.publish(error=ValueError)
+    site.run_old()
+    site.clone()
+    site.compensated = []
+    site.errors[event_id] = None
+    site.db.execute("UPDATE message_failures SET next_attempt_at = now()")
+    site.finish(site.worker("old", topic="other", no_handler_seconds=0.01), site.worker("new", "moves"))
+    assert site.compensated == []
+    assert site.db.execute("SELECT consumer, reason FROM dead_letters").fetchall() == [("old", "no_handler")]
+
+
+@pytest.mark.long
 @pytest.mark.parametrize("emptied", ["never", "before", "during", "after"])
 def test_outboxes_keep_events_for_a_clone_that_starts_late(new_site, emptied):
     site = new_site(None, "eu")
@@ -311,10 +345,35 @@ def test_clone_waits_for_the_relay(site, monkeypatch):
         patch.setattr(operation, "_RELAY_SECONDS", -1)
         with pytest.raises(SettingsError, match="no relay has replied"):
             site.clone()
+    assert not Pauses("old").current(site.db)  # with a wrong Redis, its workers may be running
+    assert not any(site.rows("new").values())
+
+    site.outboxes[0].resume()
+    steps = site.begin(1)
+    site.outboxes[0].stop()
+    with monkeypatch.context() as patch:
+        patch.setattr(operation, "_RELAY_SECONDS", -1)
+        with pytest.raises(SettingsError, match="no relay has replied"):
+            list(steps)
     assert Pauses("new").current(site.db)
     site.outboxes[0].resume()
     site.clone()
     assert not Pauses("new").current(site.db)
+
+
+@pytest.mark.long
+@pytest.mark.parametrize(
+    "difference",
+    ["UPDATE consumer_outboxes SET identities = '{another}'", "DELETE FROM consumer_checkpoints"],
+    ids=["another outbox", "another copy of the database"],
+)
+def test_redis_of_another_environment_is_refused(site, difference):
+    site.db.execute("DROP TABLE outbox_epoch CASCADE")  # an outbox in the consumer's own database is always accepted
+    site.db.execute(difference)
+    with pytest.raises(SettingsError, match="REDIS_URL"):
+        site.clone()
+    assert not any(site.rows("new").values())
+    assert not site.transport.streams.has_group("new", f"{TOPIC}:0")
 
 
 @pytest.mark.long
