@@ -12,6 +12,7 @@ from itertools import count, islice
 
 import psycopg
 import pytest
+import redis
 from typer.testing import CliRunner
 
 from consumer import Consumer, Order, Reject, Retry
@@ -28,6 +29,7 @@ from consumer.tables import metadata
 from consumer.worker import Worker
 from outbox.errors import SettingsError
 from outbox.transport import Router
+from outbox.transport.redis import acl
 from tests.support.relay_harness import TOPIC, drain, note
 from tests.support.waiting import run_steps
 
@@ -428,6 +430,23 @@ def test_operators_role_suffices_and_a_missing_privilege_is_named(site):
             site.clone(connection=connection)
     finally:
         site.db.execute(f"DROP OWNED BY {role}; DROP ROLE {role}")
+    assert site.rows("new") == site.rows("old")
+
+
+@pytest.mark.long
+def test_consumers_redis_user_suffices(site, redis_url):
+    name = f"clone_{secrets.token_hex(4)}"
+    _, create_consumer, _ = acl.users([TOPIC], site.shards.prefix, name)
+    url = redis_url.replace("://", f"://{name}_consumer:pw@")
+    with redis.Redis.from_url(redis_url) as admin:
+        admin.execute_command(*create_consumer.split(), ">pw")
+        try:
+            with closing(Router.from_url(url, prefix=site.shards.prefix)) as site.transport:
+                site.clone()
+            denied = {entry["object"] for entry in admin.acl_log() if entry["username"] == f"{name}_consumer"}
+            assert denied <= {"client|setinfo"}  # redis-py announces its version
+        finally:
+            admin.acl_deluser(f"{name}_consumer")
     assert site.rows("new") == site.rows("old")
 
 
