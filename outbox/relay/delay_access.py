@@ -13,6 +13,8 @@ from outbox.transport import is_queue
 
 _log = Logger("outbox.relay")
 
+#: A lost privilege, a missing partition, or a site's own constraint or trigger on the outbox.
+REFUSALS = (psycopg.errors.InsufficientPrivilege, psycopg.IntegrityError, psycopg.errors.RaiseException)
 _CHECK_SECONDS = 60.0
 
 
@@ -37,7 +39,7 @@ class DelayAccess:
         self._check.trigger()
 
     def record_failure(self, topic: str, error: psycopg.Error) -> None:
-        """Report a lost privilege, or a row that the outbox refused for a constraint or for lack of a partition."""
+        """Report one of `REFUSALS`."""
         self.check_again()
         self.warn(topic, one_line(error.diag.message_primary))  # the detail has the row's payload
 

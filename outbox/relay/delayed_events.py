@@ -12,7 +12,7 @@ import psycopg
 
 from outbox import clock
 from outbox.relay.context import RelayContext
-from outbox.relay.delay_access import DelayAccess
+from outbox.relay.delay_access import REFUSALS, DelayAccess
 from outbox.scheduler import Timer
 from outbox.store import Connection
 from outbox.transport import is_queue
@@ -75,6 +75,6 @@ class DelayedEvents:
                 total += released
                 if released < _PAGE or clock.monotonic() >= until:
                     break
-        except (psycopg.errors.InsufficientPrivilege, psycopg.IntegrityError) as error:
+        except REFUSALS as error:
             self._access.record_failure(topic, error)
         return total

@@ -149,8 +149,24 @@ def test_delay_outlasts_every_retention_and_holds_back_none(site):
     assert site.outbox() == [deadline, deadline]
 
 
-def test_refused_event_waits_and_holds_up_no_other_topic(site, caplog):
-    site.db.execute("ALTER TABLE public.outbox ADD CONSTRAINT own_rule CHECK (topic <> 'refused')")
+OWN_TRIGGER = """
+    CREATE FUNCTION public.refuse() RETURNS trigger LANGUAGE plpgsql AS $$ BEGIN RAISE 'not here'; END $$;
+    CREATE TRIGGER own_rule BEFORE INSERT ON public.outbox
+        FOR EACH ROW WHEN (NEW.topic = 'refused') EXECUTE FUNCTION public.refuse()
+"""
+OWN_CONSTRAINT = "ALTER TABLE public.outbox ADD CONSTRAINT own_rule CHECK (topic <> 'refused')"
+
+
+@pytest.mark.parametrize(
+    ("add_rule", "drop_rule"),
+    [
+        (OWN_CONSTRAINT, "ALTER TABLE public.outbox DROP CONSTRAINT own_rule"),
+        (OWN_TRIGGER, "DROP TRIGGER own_rule ON public.outbox"),
+    ],
+    ids=["constraint", "trigger"],
+)
+def test_refused_event_waits_and_holds_up_no_other_topic(site, caplog, add_rule, drop_rule):
+    site.db.execute(add_rule)
     refused = site.delay(PAST, topic="refused", payload={"card": "secret"}, key="secret")
     other = site.delay(PAST + HOUR)
     relay = site.relay()
@@ -160,7 +176,7 @@ def test_refused_event_waits_and_holds_up_no_other_topic(site, caplog):
     assert [line.action for line in caplog.records if line.levelno == logging.ERROR] == ["delayed_events_refused"]
     assert "secret" not in caplog.text
     assert (site.ids(), site.waiting()) == (other, 1)
-    site.db.execute("ALTER TABLE public.outbox DROP CONSTRAINT own_rule")
+    site.db.execute(drop_rule)
     a_second_later(relay)
     assert site.ids("refused") == refused
 
