@@ -44,14 +44,15 @@ class DelayedEvents:
 
     def _check(self) -> float:
         """Release due events for one time slice, and return the seconds until the next check."""
+        interval = self._context.pace.delay(_CHECK_SECONDS)  # shares a wake-up with the other periodic work
         connection = self._context.connect()
         if self._access.missing(connection):  # the status reports any overdue event
-            return _CHECK_SECONDS
+            return interval
         try:
             times = self._table.due_times(connection)
         except psycopg.errors.InsufficientPrivilege:
             self._access.check_again()
-            return _CHECK_SECONDS
+            return interval
         until = self._context.slice_deadline()
         next_due = math.inf
         for topic in sorted(times.first, key=times.first.__getitem__):  # the most overdue first
@@ -64,7 +65,8 @@ class DelayedEvents:
                 next_due = times.now  # the topic's next due time is unknown
                 if clock.monotonic() >= until:
                     return 0.0
-        return min(max(next_due - times.now, _GROUP_SECONDS), _CHECK_SECONDS)
+        until_due = max(next_due - times.now, _GROUP_SECONDS)
+        return min(until_due, interval)
 
     def _release(self, connection: Connection, topic: str, due_by: float, until: float) -> int:
         """Release a topic's events until none is due or the time slice has ended, and return their number."""
