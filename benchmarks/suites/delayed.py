@@ -43,7 +43,11 @@ class Site:
         self._db = psycopg.connect(bench.postgres, autocommit=True)
         self._redis = redis.Redis.from_url(bench.valkey)
         self._settings = RelaySettings(
-            database_url=bench.postgres, redis_url=bench.valkey, schema_name=name, key_prefix=f"{name}:"
+            database_url=bench.postgres,
+            redis_url=bench.valkey,
+            schema_name=name,
+            key_prefix=f"{name}:",
+            max_stream_length=10**9,  # no consumer reads the stream, so the default would pause it
         )
         self._fill_delayed(waiting, "'topic-' || n % 10", "now() + interval '1 day' + n * interval '1 second'")
         self._relay = Relay(self._settings)
