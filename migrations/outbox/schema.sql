@@ -50,6 +50,7 @@ CREATE FUNCTION outbox_rules() RETURNS trigger LANGUAGE plpgsql SET search_path 
 DECLARE
     topic text := NEW.topic;
     headers jsonb := NEW.headers;
+    names jsonb;
     broken text;
 BEGIN
     broken := CASE
@@ -63,16 +64,18 @@ BEGIN
         WHEN length(NEW.source) NOT BETWEEN 1 AND 200 THEN 'outbox_source_length'
     END;
     IF broken IS NULL AND headers IS NOT NULL THEN
+        names := jsonb_path_query_array(headers, '$.keyvalue().key', '{}', true);
         broken := CASE
             WHEN NOT (
                 jsonb_typeof(headers) = 'object'
                 AND NOT jsonb_path_exists(headers, 'strict $.* ? (@.type() != "string")', '{}', true)
-                AND NOT jsonb_path_exists(headers, '$.keyvalue() ? (!(@.key like_regex "^[a-z][a-z0-9]{0,39}$"))')
+                AND NOT jsonb_path_exists(names, '$[*] ? (!(@ like_regex "^[a-z][a-z0-9]*$"))')
+                -- jsonb stores the longest key last. A bound in the pattern would make it several times slower.
+                AND length(names ->> -1) <= 40
                 AND NOT headers ?| ARRAY['id', 'source', 'specversion', 'type', 'subject', 'time', 'datacontenttype',
                                          'dataschema', 'data', 'database64', 'version', 'batch', 'topic']
             ) THEN 'outbox_headers_strings'
-            WHEN NOT (jsonb_array_length(jsonb_path_query_array(headers, '$.keyvalue()', '{}', true)) <= 32)
-                THEN 'outbox_headers_number'
+            WHEN jsonb_array_length(names) > 32 THEN 'outbox_headers_number'
             WHEN NOT (octet_length(headers::text) <= 70000) THEN 'outbox_headers_size'
         END;
     END IF;

@@ -162,6 +162,8 @@ def test_ids_of_the_sql_function_are_valid_and_distinct_and_one_may_be_given(url
         ("headers", '{"A": "x"}', "outbox_headers_strings"),
         ("headers", '{"": "x"}', "outbox_headers_strings"),
         ("headers", '{"a-b": "x"}', "outbox_headers_strings"),
+        ("headers", json.dumps({"a" * 41: "x"}), "outbox_headers_strings"),
+        ("headers", json.dumps({"a": "x", "b" * 41: "x", "z" * 40: "x"}), "outbox_headers_strings"),
         ("headers", '{"id": "x"}', "outbox_headers_strings"),
         ("headers", '{"batch": "7"}', "outbox_headers_strings"),
         ("headers", '{"a": 1}', "outbox_headers_strings"),
@@ -198,6 +200,7 @@ def test_table_accepts_values_at_the_limits(url: str) -> None:
         connection.execute(
             "SELECT outbox_record(%s, 'b', '1', p_headers => %s)", ("queue/" + "q" * 100, json.dumps(most))
         )
+        connection.execute("SELECT outbox_record('a', 'b', '1', p_headers => '{}')")
         record(connection, Event(topic="a", type="b", payload=1, headers=most))
 
 
