@@ -21,8 +21,8 @@ from outbox.transport import is_queue
 _CHECK_SECONDS = 1.0
 #: The shortest time, so that a steady flow of due events is moved in groups.
 _GROUP_SECONDS = 0.1
-#: Events per statement.
-_PAGE = 1000
+#: Events per topic and check: about as many as the relay seals while it publishes the previous ones.
+_PAGE = 2000
 
 
 class DelayedEvents:
@@ -43,7 +43,7 @@ class DelayedEvents:
             self.timer.reset(self._check())
 
     def _check(self) -> float:
-        """Release due events for one time slice, and return the seconds until the next check."""
+        """Release a page per topic, for at most one time slice, and return the seconds until the next check."""
         interval = self._context.pace.delay(_CHECK_SECONDS)  # shares a wake-up with the other periodic work
         connection = self._context.connect()
         if self._access.missing(connection):  # the status reports any overdue event
@@ -55,28 +55,29 @@ class DelayedEvents:
             return interval
         until = self._context.slice_deadline()
         next_due = math.inf
+        has_more = False
         for topic in sorted(times.first, key=times.first.__getitem__):  # the most overdue first
             if is_queue(topic):
                 continue
             if times.first[topic] > times.now:
                 next_due = min(next_due, times.first[topic])
                 break
-            if self._release(connection, topic, times.now, until):
-                next_due = times.now  # the topic's next due time is unknown
-                if clock.monotonic() >= until:
-                    return 0.0
+            released = self._release(connection, topic, times.now)
+            if not released:
+                continue
+            if clock.monotonic() >= until:
+                return 0.0
+            next_due = times.now  # the topic's next due time is unknown
+            has_more = has_more or released == _PAGE
+        if has_more:
+            return 0.0
         until_due = max(next_due - times.now, _GROUP_SECONDS)
         return min(until_due, interval)
 
-    def _release(self, connection: Connection, topic: str, due_by: float, until: float) -> int:
-        """Release a topic's events until none is due or the time slice has ended, and return their number."""
-        total = 0
+    def _release(self, connection: Connection, topic: str, due_by: float) -> int:
+        """Release a page of a topic's due events, and return their number."""
         try:
-            while True:
-                released = self._table.release_due(connection, topic, due_by, _PAGE)
-                total += released
-                if released < _PAGE or clock.monotonic() >= until:
-                    break
+            return self._table.release_due(connection, topic, due_by, _PAGE)
         except REFUSALS as error:
             self._access.record_failure(topic, error)
-        return total
+            return 0

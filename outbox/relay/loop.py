@@ -264,7 +264,8 @@ class Relay:
             self._context.counts.sealed += sum(encoded.batch.events for encoded in sealed)
             self._context.heartbeat.record_progress()
             # At the end of a window, publish immediately and leave newer events to the next poll.
-            last = sealed[-1].batch.done or self._context.stopping.is_set() or clock.monotonic() >= until
+            drained = sealed[-1].batch.done and not self._delayed_events.timer.is_due()
+            last = drained or self._context.stopping.is_set() or clock.monotonic() >= until
             if last:
                 self._publisher.publish(sealed)
                 following = []
@@ -277,13 +278,18 @@ class Relay:
 
     def _publish_and_seal_ahead(self, sealed: list[EncodedBatch]) -> list[EncodedBatch]:
         """Publish `sealed` while another thread reads and seals the next batches, and return those."""
-        sealing = self._seal_thread.submit(self._sealer.seal, _SEAL_AHEAD)
+        sealing = self._seal_thread.submit(self._seal_ahead)
         try:
             self._publisher.publish(sealed)
         finally:
             # The two threads share the connection, so always wait for the sealing thread before continuing.
             wait([sealing])
         return sealing.result()
+
+    def _seal_ahead(self) -> list[EncodedBatch]:
+        """Release due events, so that PostgreSQL moves a burst while Redis receives it, and seal the next batches."""
+        self._delayed_events.run_due()
+        return self._sealer.seal(_SEAL_AHEAD)
 
     def _load(self) -> None:
         """Load the outbox state at startup, and whenever another relay or a server change may have invalidated it."""

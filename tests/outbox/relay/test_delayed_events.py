@@ -1,5 +1,6 @@
 """Delayed events: published once and never early, without holding up anything while they wait."""
 
+import itertools
 import logging
 import uuid
 from datetime import UTC, datetime, timedelta
@@ -74,26 +75,40 @@ def test_next_check_is_at_the_due_time(site, monkeypatch):
     assert relay._delayed_events._check() == pytest.approx(3600, abs=120)
 
 
-def test_burst_continues_at_once_after_its_time_slice(site, monkeypatch):
-    monkeypatch.setattr("outbox.relay.delayed_events._PAGE", 2)
+def test_check_continues_at_once_after_its_time_slice(site, monkeypatch):
     monkeypatch.setattr("outbox.relay.context._TIME_SLICE_SECONDS", 0)
+    site.delay(PAST)
+    site.delay(PAST, topic="other")
+    delayed_events = site.relay()._delayed_events
+    for waiting in (1, 0):
+        assert delayed_events._check() == 0
+        assert site.waiting() == waiting
+
+
+def test_burst_is_released_while_its_first_events_are_published(site, monkeypatch):
+    monkeypatch.setattr("outbox.relay.delayed_events._PAGE", 2)
+    monkeypatch.setattr("outbox.relay.context._TIME_SLICE_SECONDS", 3600)
     burst = site.delay(PAST, 7)
-    relay = site.relay()
-    assert relay.run_once().sealed == 2
-    drain(relay)
+    assert site.relay().run_once().sealed == 7
     assert sorted(site.ids()) == burst
 
 
+@pytest.mark.parametrize("failing_page", [1, 2], ids=["before publishing", "while publishing"])
 @pytest.mark.parametrize("is_reply_lost", [False, True])
-def test_crash_around_the_release_with_redis_losing_its_data(site, monkeypatch, is_reply_lost):
+def test_crash_around_the_release_with_redis_losing_its_data(site, monkeypatch, is_reply_lost, failing_page):
+    monkeypatch.setattr("outbox.relay.delayed_events._PAGE", 1)
+    monkeypatch.setattr("outbox.relay.context._TIME_SLICE_SECONDS", 3600)
     original = DelayedQueries.release_due
+    pages = itertools.count(1)
 
     def crash(*arguments):
+        if next(pages) < failing_page:
+            return original(*arguments)
         if is_reply_lost:
             original(*arguments)
         raise psycopg.OperationalError("connection lost")
 
-    deadline = site.delay(PAST)
+    deadlines = site.delay(PAST) + site.delay(PAST + HOUR)
     with monkeypatch.context() as patched, pytest.raises(psycopg.OperationalError):
         patched.setattr(DelayedQueries, "release_due", crash)
         site.relay().run_once()
@@ -101,7 +116,7 @@ def test_crash_around_the_release_with_redis_losing_its_data(site, monkeypatch, 
     a_second_later(relay)
     delete_streams(site)
     a_second_later(relay)
-    assert (site.outbox(), site.ids()) == (deadline, deadline)
+    assert (site.outbox(), site.ids()) == (deadlines, deadlines)
 
 
 def test_relay_skips_the_event_that_another_is_releasing(site):
