@@ -259,7 +259,7 @@ METRICS: Final = (
         ("topic",),
         "events",
         "state",
-        "Events that wait for their run_at. At most 10,000 are counted, in equal shares per topic.",
+        "Events that wait for their run_at. At most 2,000 are counted, in equal shares per topic.",
     ),
     Metric(
         "outbox_stream_entries",

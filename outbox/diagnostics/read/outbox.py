@@ -14,7 +14,7 @@ from outbox.store.recorded_tables import recorded_tables
 from outbox.store.status import DelayedCount
 
 #: Lower than the limit for a backlog, because a healthy site can have millions of delayed events.
-_DELAYED_COUNT_LIMIT = 10_000
+_DELAYED_COUNT_LIMIT = 2_000
 
 
 def read_outbox(site: Site, count_limit: int) -> OutboxFacts:
