@@ -402,7 +402,7 @@ class Consumer(Definition):
 
         Args:
             types: As for `on`, each is an `outbox.EventType` or a string. ``"*"`` stands for every type of the
-                consumer's topics that has no handler.
+                consumer's topics that no running worker handles.
             order: With `Order.NEXT`, each event counts as a step in its key's sequence. Use it for types that take a
                 version but need no work. ``"*"`` counts such events by itself in a topic that uses that order.
 

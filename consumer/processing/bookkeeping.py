@@ -166,7 +166,7 @@ class Bookkeeper:
         if item.needs_order:
             advice = f"a version needs a stated order. {NO_ORDER_REMEDY}"
             return park(item, NO_ORDER, seconds=None, advice=advice)
-        if self._consumer.handler_table.ignores(item.event.topic, item.event.type):
+        if self._consumer.handler_table.ignores(item.event.topic, item.event.type) and not item.is_handled_elsewhere:
             return IGNORED
         error = "timed out waiting for a handler for this type (CONSUMER_NO_HANDLER_SECONDS)"
         spelling = self._consumer.handler_table.spelling_advice(item.event.type)

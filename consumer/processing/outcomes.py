@@ -140,7 +140,7 @@ class Entry(Protocol):
 class Item:
     """A delivery and its processing state. The fields are grouped by the step that owns them."""
 
-    # Decoding, `unreadable.find_readers`, and a journal's `load`.
+    # Decoding, `unreadable.find_readers`, `OtherHandlers.mark`, and a journal's `load`.
     delivery: Delivery
     event: Envelope | None = None  # None if the delivery cannot be decoded
     handler: Registered | None = None
@@ -151,6 +151,7 @@ class Item:
     on_dead: DeadCallback | None = None  # the callback to run with its dead letter
     entry: Entry | None = None  # the consumer's own record of the job, if it keeps one
     readers: Readers | None = None  # if its payload does not match, and another worker may be able to read it
+    is_handled_elsewhere: bool = False  # ``ignore("*")`` covers it, but another worker has a handler for it
     leased_retry: LeasedRetry | None = field(init=False)  # the delivery, if it comes from message_failures, not Redis
     # `advance` and `fail`.
     stage: Stage = READY

@@ -25,6 +25,7 @@ from consumer.processing.django_support.journal import JournaledConsumer
 from consumer.processing.durability import Durability
 from consumer.processing.failures.errors import unavailable
 from consumer.processing.failures.login import LoginCheck
+from consumer.processing.failures.other_handlers import OtherHandlers
 from consumer.processing.failures.policy import ProcessDied, ProcessingLimits
 from consumer.processing.failures.reporting import Reporter
 from consumer.processing.failures.unreadable import find_readers
@@ -63,7 +64,7 @@ class Processor:
             aborted by then.
         url: The URL of `engine`, whose source has the current password.
         delays_barrier: Asked before each run; see `Durability`.
-        workers: Lists the workers that may read a payload which this one cannot.
+        workers: Lists the workers that may take an event which this one cannot read, or has no handler for.
         on_other_schema: Called at startup with the current schema of the consumer's ``database``, if it is not that of
             `engine`.
 
@@ -90,6 +91,7 @@ class Processor:
     ) -> None:
         install_listeners(consumer)
         self._workers = workers
+        self._other_handlers = workers and OtherHandlers(consumer, workers)
         self._on_other_schema = on_other_schema
         self._delays_barrier = delays_barrier
         self._url = url
@@ -156,6 +158,8 @@ class Processor:
         items = [decode(delivery, self._consumer, self._limits) for delivery in deliveries]
         if self._workers:
             find_readers(items, self._consumer, self._workers)
+        if self._other_handlers:
+            self._other_handlers.mark(items)
         if items and isinstance(self._consumer, JournaledConsumer):
             self._consumer.load(items)
         return items

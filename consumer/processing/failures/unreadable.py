@@ -37,10 +37,10 @@ def find_readers(items: Sequence[Item], consumer: Consumer, registry: WorkerRegi
         return
     for item in unreadable:
         assert item.event is not None
-        own = _digest(consumer.handler_table.payload_digests(), item.event)
+        own = handler_digest(consumer.handler_table.payload_digests(), item.event)
         if listed is None:
             item.readers = Readers(own, others=None)
-        elif others := frozenset(_digest(each, item.event) for each in listed) - {own, ""}:
+        elif others := frozenset(handler_digest(each, item.event) for each in listed) - {own, ""}:
             item.readers = Readers(own, others)
 
 
@@ -68,7 +68,7 @@ def _is_unreadable(item: Item) -> bool:
     return item.dead_letter is not None and item.dead_letter.reason == "payload" and not item.pending_dead_letter
 
 
-def _digest(digests: Mapping[str, str], event: Envelope) -> str:
+def handler_digest(digests: Mapping[str, str], event: Envelope) -> str:
     """Return the digest of the handler that receives an event, or an empty string if there is none."""
     bound = digests.get(digest_key(event.topic, event.type))
     return bound or digests.get(event.type) or digests.get(CATCH_ALL, "")

@@ -6,11 +6,12 @@ import pytest
 
 from consumer import Consumer, Order
 from consumer.operations.startup import log_handlers
-from consumer.processing.outcomes import APPLIED, DEAD, IGNORED, PARKED
+from consumer.processing.outcomes import APPLIED, DEAD, IGNORED, PARKED, RETRY
 from consumer.processing.processor import Processor
 from consumer.testing import Rehearsal
 from outbox import Event, EventType
-from outbox.errors import SettingsError
+from outbox.errors import SettingsError, TransportUnavailable
+from outbox.transport.workers import WorkerReport
 from tests.support.bank import delivery
 from tests.support.memory_transport import MemoryTransport
 from tests.support.waiting import eventually, run_steps
@@ -111,6 +112,91 @@ def test_waiting_event_of_another_releases_topic_is_kept(bank, start):
     assert processor.process([replace(delivery("b"), stream="stock")]) == [PARKED]
     assert not any(run_steps(start(consumer(), MemoryTransport()), 5))
     assert bank.retry(processor) == [PARKED]
+
+
+class Fleet:
+    """The list of workers, and a processor for each."""
+
+    def __init__(self, bank):
+        self.bank = bank
+        self.reports = {}
+        self.applied = []
+        self.reads = 0
+        self.error = None
+
+    def read(self):
+        self.reads += 1
+        if self.error:
+            raise self.error
+        return list(self.reports.values())
+
+    def start(self, *types, order=Order.ANY, name="bank", topic="bank", handler=None):
+        app = Consumer(name, topics=[topic])
+        app.ignore("*")
+        for type in types:
+            app.on(type, order=order)(handler or (lambda event, session: self.applied.append(event.version)))
+        worker = Processor(app, self.bank.engine(), workers=self)
+        digests = app.handler_table.payload_digests()
+        self.reports[worker] = WorkerReport(name, "", "", [topic], 1, 0, 0, [], payloads=digests)
+        return worker
+
+    def poll(self, worker):
+        """Wake and run the events that a worker would."""
+        gateway = worker.gateway
+        gateway.query(gateway.ledger.retries.wake_types, None, 100)
+        outcomes = []
+        while leased := gateway.lease(60, 100)[0]:
+            outcomes += worker.process(leased)
+        return outcomes
+
+
+@pytest.fixture
+def fleet(bank):
+    return Fleet(bank)
+
+
+@pytest.mark.parametrize("order", [Order.ANY, Order.KEY, Order.NEXT])
+def test_type_that_a_newer_worker_handles_is_left_to_it(bank, fleet, order):
+    old = fleet.start("a", order=order)
+    new = fleet.start("a", "b", order=order)
+    outcomes = old.process([delivery(type, version=n) for n, type in enumerate("acba", 1)])
+    assert outcomes == [APPLIED, IGNORED, PARKED, APPLIED if order is Order.ANY else PARKED]
+    assert fleet.poll(old) == [PARKED]
+    fleet.poll(new)
+    assert fleet.applied == ([1, 4, 3] if order is Order.ANY else [1, 3, 4])
+    assert bank.rows("TABLE message_failures") == []
+
+
+def test_retry_of_a_newer_worker_is_left_to_it(bank, fleet):
+    old = fleet.start("a")
+    assert old.process([delivery("c")]) == [IGNORED]  # it has just read the list
+    new = fleet.start("a", "b", handler=lambda event, session: 1 / (event.attempt - 1) and None)
+    assert new.process([delivery("b")]) == [RETRY]
+    assert bank.retry(old) == [PARKED]
+    fleet.error = TransportUnavailable("down")
+    assert fleet.poll(old) == [PARKED]
+    assert fleet.poll(new) == [APPLIED]
+
+
+def test_event_is_skipped_once_no_worker_handles_it(bank, fleet):
+    worker = fleet.start("a")
+    stopped = fleet.start("a", "b")
+    fleet.start("b", name="other")
+    fleet.start("b", topic="stock")
+    assert worker.process([delivery("b")]) == [PARKED]
+    del fleet.reports[stopped]
+    assert fleet.poll(worker) == [IGNORED]
+    assert bank.rows("TABLE message_failures") == []
+
+
+def test_list_of_workers_is_not_read_for_each_fetch(fleet, monkeypatch):
+    monkeypatch.setattr("consumer.processing.failures.other_handlers._LIST_SECONDS", 3600)
+    worker = fleet.start("a")
+    worker.process([delivery("a")])
+    assert fleet.reads == 0
+    for _ in range(3):
+        worker.process([delivery("b")])
+    assert fleet.reads == 1
 
 
 def test_excludes_a_catch_all_handler():
