@@ -68,9 +68,21 @@ def check_subscriptions(consumer: Definition) -> None:
             f"consumer {consumer.name}: reads nothing, because it has no topics, no queues and no handler of an "
             "EventType. Import the modules that define its handlers, or pass topics=[…] or queues=[…]"
         )
+    if consumer.handler_table.ignores_others:
+        _check_no_pattern(consumer)
     if types := consumer.handler_table.types_with_unknown_sequence():
         raise SettingsError(
             f'consumer {consumer.name}: ignore("*") must count the versions that it skips in a topic with Order.NEXT, '
             f"but {', '.join(map(repr, types))} could belong to any of its topics. Register each with an EventType, or "
             'write ignore("*", order=Order.NEXT) if the versions of every topic are consecutive'
         )
+
+
+def _check_no_pattern(consumer: Definition) -> None:
+    """Without ``ignore("*")``, the events that a pattern was meant to match are parked, so a warning is enough."""
+    for topic, type in consumer.handler_table.entries:
+        if topic is None and "*" in type:
+            raise SettingsError(
+                f'consumer {consumer.name}: {type!r} is not a pattern, so ignore("*") would skip the events that it '
+                "seems to match. Register each type. If a type really has this name, declare it as an EventType"
+            )

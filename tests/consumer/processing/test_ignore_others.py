@@ -208,6 +208,14 @@ def test_excludes_a_catch_all_handler():
         app.ignore("*")
 
 
+def test_is_refused_beside_a_handler_that_looks_like_a_pattern():
+    with pytest.raises(SettingsError, match="is not a pattern"):
+        Rehearsal(consumer(handled="order.*", topics=["bank"]))
+    app = consumer(handled=EventType("bank", "order.*", int))
+    app.ignore("*.paid")
+    assert outcomes(app, event("order.*"), event("order.paid")) == ["applied", "ignored"]
+
+
 def test_is_refused_for_queues():
     app = Consumer("mailer", queues=["mail"])
     with pytest.raises(SettingsError, match="only to topics"):
