@@ -309,5 +309,13 @@ def sqlstate(error: BaseException | None) -> str | None:
     return getattr(cause, "sqlstate", None) or getattr(cause, "pgcode", None)
 
 
+def violated_table(error: BaseException) -> str | None:
+    """Return the table that any driver's error names, as PostgreSQL does for the violation of a constraint."""
+    cause: Any = getattr(error, "orig", None) or error
+    # asyncpg has the fields on its own error, which SQLAlchemy wraps twice.
+    holders = getattr(cause, "diag", None), cause, cause.__cause__
+    return next((holder.table_name for holder in holders if hasattr(holder, "table_name")), None)
+
+
 def _is_async(session: object) -> bool:
     return is_async_driver(session) or type(session).__name__.lower().startswith("async")

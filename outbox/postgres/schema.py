@@ -22,7 +22,7 @@ from outbox.errors import SchemaError
 from outbox.loggers import Logger
 from outbox.postgres import isolation, new_objects, search_path
 from outbox.postgres.closing import NO_CHOICES, Choices, Closing
-from outbox.postgres.drivers import sqlstate
+from outbox.postgres.drivers import sqlstate, violated_table
 from outbox.settings import check_schema
 from outbox.table_names import MANAGED_MARK, MANAGED_TABLES
 
@@ -42,6 +42,7 @@ LIMIT_IDLE_TIME: Final = "SET LOCAL idle_in_transaction_session_timeout = '5s'"
 #: How long a migration is retried by default.
 WAIT_SECONDS: Final = 60.0
 _NO_TABLE = "42P01", "3F000"  # undefined_table, invalid_schema_name
+_NOT_NULL_VIOLATION = "23502"
 #: Matches the start of a signature or a call. The application's own functions may also start with ``outbox_``.
 _MANAGED_FUNCTIONS = re.compile(
     r"(_outbox_\w+|_consumer_key|outbox_(json|record|record_changes|rules|stop_recording|wake))\("
@@ -424,7 +425,7 @@ class MissingTablesTranslator:
         schema: None if it is not stated, so that the statement uses ``public`` and `search_path.guarded`.
 
     Raises:
-        SchemaError: The tables of `branch` do not exist.
+        SchemaError: The tables of `branch` do not exist, or are too old for a delayed event.
         SettingsError: The search path is ambiguous.
     """
 
@@ -443,6 +444,11 @@ class MissingTablesTranslator:
             raise missing_tables_error(self.branch, self.schema or "public") from error
         if sqlstate(error) == search_path.REFUSAL_SQLSTATE and self.schema is None:
             raise search_path.ambiguity_error(self.branch) from error
+        # Before revision 28, created_at has no default there. The cause is omitted because it quotes the row.
+        if sqlstate(error) == _NOT_NULL_VIOLATION and violated_table(error) == "outbox_delayed":
+            schema = self.schema or "public"
+            command = _migrate_command(self.branch, schema)
+            raise SchemaError(f"the tables in schema {schema!r} are too old for delayed events; run: {command}") from None
 
 
 def _other_database_error(branch: Branch, schema: str) -> SchemaError:

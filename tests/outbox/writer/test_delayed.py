@@ -7,7 +7,7 @@ import pytest
 import sqlalchemy as sa
 from sqlalchemy.pool import NullPool
 
-from outbox import Event, EventType, InvalidEvent, Job, SettingsError, context, record
+from outbox import Event, EventType, InvalidEvent, Job, SchemaError, SettingsError, context, record
 from tests.support.drivers import Doing, dialect, on_every_kind
 from tests.support.recording import event, rows
 
@@ -35,6 +35,18 @@ async def test_delayed_event_shares_its_transaction_and_stays_out_of_the_outbox(
         (between.id, DUE, "acme"),
     ]
     assert rows(url, "event_id") == [(before.id,), (after.id,)]
+
+
+@on_every_kind
+async def test_tables_of_an_earlier_release_name_the_migration(doing: Doing, url):
+    with psycopg.connect(url, autocommit=True) as owner:
+        owner.execute("ALTER TABLE outbox_delayed ALTER created_at DROP DEFAULT")  # as in revision 21
+        try:
+            with pytest.raises(SchemaError, match="too old for delayed events; run: outbox migrate"):
+                await doing.record(event(), event(run_at=DUE))
+        finally:
+            await doing.rollback()
+            owner.execute("ALTER TABLE outbox_delayed ALTER created_at SET DEFAULT clock_timestamp()")
 
 
 @pytest.mark.parametrize("immediate", [0, 2])
