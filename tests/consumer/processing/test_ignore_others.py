@@ -173,7 +173,7 @@ def test_retry_of_a_newer_worker_is_left_to_it(bank, fleet):
     new = fleet.start("a", "b", handler=lambda event, session: 1 / (event.attempt - 1) and None)
     assert new.process([delivery("b")]) == [RETRY]
     assert bank.retry(old) == [PARKED]
-    fleet.error = TransportUnavailable("down")
+    fleet.error = TransportUnavailable("down", "unreachable")
     assert fleet.poll(old) == [PARKED]
     assert fleet.poll(new) == [APPLIED]
 
