@@ -9,6 +9,7 @@ import msgspec
 from consumer.handlers import Consumer, Order
 from consumer.ledger import KEY_BLOCKED, DeadLetter, Entity, size
 from consumer.ledger.versions import SEQUENCE, SHARED
+from consumer.processing.failures.on_dead import pending_callback
 from consumer.processing.failures.policy import MAX_CALLBACK_STARTS, MAX_ERROR_CHARACTERS, ProcessDied, ProcessingLimits
 from consumer.processing.outcomes import IGNORED, INVALID, Cause, Item
 from outbox.envelope import Envelope
@@ -88,7 +89,7 @@ def _set_scope(item: Item, event: Envelope, key: str, order: Order, consumer: Co
 def _awaiting_callback(item: Item, letter: DeadLetter, consumer: Consumer, crashes: int) -> Item:
     item.advance(INVALID)
     item.dead_letter = letter
-    item.on_dead = consumer.dead_callback
+    item.on_dead = pending_callback(consumer, item, letter)
     if crashes >= MAX_CALLBACK_STARTS:
         item.fail(ProcessDied(f"process died {crashes} times in the callback"), Cause.PROCESS)
     return item

@@ -16,8 +16,9 @@ from collections.abc import Mapping
 from dataclasses import replace
 
 from consumer.handlers import Consumer, FailureDetails, Registered
+from consumer.handlers.dead_callback import DeadCallback
 from consumer.ledger import DeadLetter
-from consumer.ledger.dead_letters import pending_retry
+from consumer.ledger.dead_letters import GIVEN_UP, pending_retry
 from consumer.processing.failures.policy import MAX_CALLBACK_STARTS, describe
 from consumer.processing.outcomes import DEAD, DUPLICATE, RETRY, Cause, Item, Outcome
 from outbox.transport import is_queue
@@ -29,21 +30,29 @@ def resolve_dead_letters(consumer: Consumer, outcomes: Mapping[Item, Outcome]) -
     """Return the outcomes that the callback changes, and set the rows to store on their items."""
     changed = {}
     for item, outcome in outcomes.items():
-        if outcome is not DUPLICATE and (letter := item.pending_dead_letter):
-            changed[item] = _finish(item, letter)
-        elif outcome is DEAD and consumer.dead_callback and item.dead_letter and _is_own(consumer, item):
-            item.next_retry = pending_retry(item.dead_letter)
+        letter = item.dead_letter
+        if outcome is not DUPLICATE and (pending := item.pending_dead_letter):
+            changed[item] = _finish(item, pending)
+        elif outcome is DEAD and consumer.dead_callback and letter and _is_own(consumer, item, letter):
+            item.next_retry = pending_retry(letter)
             changed[item] = RETRY
     return changed
 
 
-def _is_own(consumer: Consumer, item: Item) -> bool:
+def pending_callback(consumer: Consumer, item: Item, letter: DeadLetter) -> DeadCallback | None:
+    """Return the callback that a stored dead letter awaits. An operator's command cannot tell whose event it is."""
+    if letter.reason == GIVEN_UP and not _is_own(consumer, item, letter):
+        return None
+    return consumer.dead_callback
+
+
+def _is_own(consumer: Consumer, item: Item, letter: DeadLetter) -> bool:
     """Return whether this consumer should compensate for the event. After a split, another may have applied it."""
     event = item.event
     if event is None or consumer.handler_table.ignores(event.topic, event.type):
         return False
-    awaited_handler = item.dead_letter is not None and item.dead_letter.reason == "no_handler"
-    return not awaited_handler or event.topic in consumer.topics or is_queue(event.topic)
+    lacks_handler = letter.reason == "no_handler" or (letter.reason == GIVEN_UP and item.handler is None)
+    return not lacks_handler or event.topic in consumer.topics or is_queue(event.topic)
 
 
 def bound_callback(item: Item) -> Registered | None:
