@@ -18,6 +18,7 @@
 * `feeds`: their identities, by which a worker refuses another outbox.
 * `pauses`: consumers that an operator has paused (``consumer_pauses``).
 * `cloning`: the copy of a consumer's rows under a new name.
+* `splits`: the handlers of a consumer and of its clones.
 * `polls`: whether a worker's periodic statements can find anything.
 * `schedules`: the progress of periodic jobs (``consumer_schedules``).
 * `schedule_runs`: the order in which their runs are leased.

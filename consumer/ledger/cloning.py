@@ -16,7 +16,7 @@ Invariants:
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from datetime import datetime
 from typing import Final, NamedTuple
@@ -60,6 +60,8 @@ NOT_COPIED: Final = {
 
 _COMMAND: Final = "consumer clone"
 _PAUSE_REASON: Final = "until the command has finished; repeat it if it was interrupted"
+#: The values of a clone's columns that are not copies.
+_ORIGIN: Final = {"cloned_from": "consumer", "cloned_at": "clock_timestamp()", "cloned_handlers": "handlers"}
 #: Makes a page follow the primary key. Without statistics for a consumer, each page could sort all its remaining rows.
 _BY_KEY: Final = """
     SET LOCAL enable_sort = off; SET LOCAL enable_seqscan = off; SET LOCAL enable_bitmapscan = off; SET LOCAL jit = off;
@@ -188,9 +190,10 @@ class Cloning(ConsumerQueries):
         for name in SMALL:
             self._run(connection, f"DELETE FROM {{{name}}} WHERE consumer = %(new)s", self._names)
             columns = _copied_columns(self._tables[name])
+            values = _copied_columns(self._tables[name], _ORIGIN)
             statement = f"""
                 INSERT INTO {{{name}}} (consumer, {columns})
-                SELECT %(new)s, {columns} FROM {{{name}}} WHERE consumer = %(consumer)s
+                SELECT %(new)s, {values} FROM {{{name}}} WHERE consumer = %(consumer)s
             """
             self._run(connection, statement, self._names)
 
@@ -298,9 +301,9 @@ class Cloning(ConsumerQueries):
         return SettingsError(f"another `{self.command}` has started meanwhile, and takes the place of this one")
 
 
-def _copied_columns(table: sa.Table) -> str:
+def _copied_columns(table: sa.Table, replaced: Mapping[str, str] | None = None) -> str:
     names = [column.name for column in table.columns if column.name != "consumer" and not column.identity]
-    return ", ".join(f'"{name}"' for name in names)
+    return ", ".join((replaced or {}).get(name, f'"{name}"') for name in names)
 
 
 def _key(table: sa.Table) -> list[str]:

@@ -192,6 +192,8 @@ class Retention(ConsumerQueries):
     def deregister(self, connection: Connection, unseen_seconds: float) -> tuple[int, float | None]:
         """Deregister this consumer unless it was active within `unseen_seconds`. Uses the primary key.
 
+        A clone that has never run has the old consumer's ``seen_at``, which does not count.
+
         Returns:
             The number of consumer_retention rows deleted and, if any remain, the seconds since it was active.
         """
@@ -199,6 +201,7 @@ class Retention(ConsumerQueries):
             WITH active AS (
                 SELECT FROM {consumer_retention} WHERE consumer = %(consumer)s
                 AND seen_at >= clock_timestamp() - make_interval(secs => %(unseen)s)
+                AND (seen_at < cloned_at) IS NOT TRUE
             ), unkept AS (
                 DELETE FROM {consumer_copies} WHERE consumer = %(consumer)s AND NOT EXISTS (TABLE active)
             )

@@ -23,6 +23,7 @@ from consumer.operations.views import printed_reason
 from consumer.processing.lending.startup import check_django, open_database
 from consumer.settings import ConsumerSettings
 from consumer.worker.maintenance import MARGIN_SECONDS
+from consumer.worker.moved_handlers import check_moved_handlers
 from consumer.worker.pausing.limits import has_several_job_types, limit_effect, topics_at_limit
 from consumer.worker.schedule_names import check_schedule_names
 from consumer.worker.subscription import published_lanes, retention_days_needed
@@ -105,6 +106,7 @@ def examine(
                     examination.add(_keys(connection, settings.schema_name))
                     if not hosted:  # a starting worker does it anyway
                         examination.add(_schedule_names(connection, consumer, settings.schema_name))
+                        examination.add(_moved_handlers(connection, consumer, settings.schema_name))
                     unstated_order = Ledger(consumer.name, settings.schema_name).unstated_order
                     parked = examination.attempt(lambda: unstated_order.types(connection))
     # The check of copies would run a lifespan, and a starting worker does it anyway.
@@ -174,6 +176,13 @@ def _schedule_names(connection: Connection, consumer: Consumer, schema: str) -> 
         check_schedule_names(connection, consumer, schema)
     except SettingsError as refusal:
         yield error("schedule-renamed", str(refusal), "Correct this, or the consumer will not start.")
+
+
+def _moved_handlers(connection: Connection, consumer: Consumer, schema: str) -> Iterator[Finding]:
+    try:
+        check_moved_handlers(connection, consumer, schema)
+    except SettingsError as refusal:
+        yield error("handler-moved", str(refusal), "Correct this, or the consumer will not start.")
 
 
 def _search_path(connection: Connection, settings: ConsumerSettings, target: object) -> Iterator[Finding]:

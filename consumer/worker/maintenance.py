@@ -14,6 +14,7 @@ from consumer.ledger.operator.actions import OperatorActions
 from consumer.processing.failures.errors import brief
 from consumer.processing.gateway import driver_connection
 from consumer.worker.context import WorkerContext
+from consumer.worker.moved_handlers import check_moved_handlers, store_handlers
 from consumer.worker.outboxes import OutboxTracker
 from consumer.worker.restores.gaps import GapTracker, register_new_topics
 from consumer.worker.schedule_names import check_schedule_names
@@ -61,7 +62,7 @@ class Maintenance:
         self._gaps = gaps
         self._start_times = start_times
         self._pooling_checked = False
-        self._schedule_names_checked = False
+        self._is_registered = False
 
     def maintain_partitions(self) -> None:
         """Check the tables, and create the next ledger partitions."""
@@ -152,16 +153,17 @@ class Maintenance:
         No ledger row is purged unless the oldest event that can be republished is known for at least one topic.
 
         Raises:
-            SettingsError: Ledger retention is too short, or a schedule was renamed. Nothing is recorded or purged.
+            SettingsError: Ledger retention is too short, a schedule was renamed, or a handler has moved to a clone.
+                Nothing is recorded or purged.
         """
         needs = {topic: self._outboxes.retention_needs(topic) for topic in self._consumer.topics}
         oldest = {topic: (info.oldest, info.margin_seconds) for topic, info in needs.items()}
         # A named outbox with a longer retention extends the ledger's: an error would stop every other outbox too.
         days = max(self._settings.ledger_retention_days, *map(retention_days_needed, needs.values()))
         with self._new_connection() as raw:
-            if not self._schedule_names_checked:
+            if not self._is_registered:
                 check_schedule_names(raw, self._consumer, self._ledger.schema)
-                self._schedule_names_checked = True
+                check_moved_handlers(raw, self._consumer, self._ledger.schema)
             register_new_topics(self._context, raw)
             if self._consumer.has_queues:
                 actions = OperatorActions(self._consumer.name, self._ledger.schema)
@@ -176,6 +178,9 @@ class Maintenance:
             self._start_times.load(raw)
             if new:
                 self._gaps.poll_soon()
+            if not self._is_registered:
+                store_handlers(raw, self._consumer, self._ledger.schema)
+                self._is_registered = True
             has_more = any(since is not None for since, _ in oldest.values()) and self._purge(raw)
             if self._consumer.has_queues:
                 has_more |= self._ledger.admission.purge(raw, _PURGE_ROWS) == _PURGE_ROWS

@@ -56,6 +56,10 @@ CREATE TABLE consumer_retention (
     start_time        timestamptz,           -- with start="latest", its first start on the topic, by the Redis clock
     schedules         jsonb       NOT NULL DEFAULT '{}',  -- the type of every schedule that the consumer has had, with
                                                           -- its definition while it is a schedule of this topic
+    handlers          text,                  -- the name of each type's function in the worker that started last, as JSON
+    cloned_from       text,                  -- for a clone, the consumer whose rows it received
+    cloned_at         timestamptz,           -- when it received them
+    cloned_handlers   text,                  -- that consumer's handlers at the time
     CONSTRAINT consumer_retention_pkey PRIMARY KEY (consumer, topic)
 );
 
@@ -464,4 +468,4 @@ CREATE TABLE consumer_schema_version (
     CONSTRAINT consumer_schema_version_pkc PRIMARY KEY (version_num)
 );
 
-INSERT INTO consumer_schema_version VALUES ('consumer_0027');
+INSERT INTO consumer_schema_version VALUES ('consumer_0028');

@@ -14,6 +14,11 @@ from outbox.transport.reports import GapSummary
 CONDITIONS: Final = ("backfilling", "stalled", "needs_start", "skipped", "expired")
 #: A backfill that has not advanced for this long is reported as stalled.
 STALLED_SECONDS = 120.0
+#: Either value would be wrong for a consumer that continues another one, whose ledger it lacks.
+START_REMEDY: Final = (
+    'Set Consumer(start="earliest") to receive them, or start="latest" to skip them. If its handlers ran under another '
+    "consumer's name, that would repeat or lose events: run `consumer clone` with a name that has never started instead"
+)
 #: Both have the cause ``restored``, because workers of 0.8.0 accept no further cause.
 _RESTORED = "its database was restored or its group was dropped"
 _CHECK_PROCESSES = (
@@ -92,7 +97,7 @@ def _summarize_guard(gap: Gap) -> GapSummary | None:
             "needs_start",
             f"{unread}, because it states no start and would skip events of {gap.stream} that only the outbox still "
             f"has (at most {gap.events:,})",
-            'Set Consumer(start="earliest") to receive them, or start="latest" to skip them',
+            START_REMEDY,
             gap.through,
         )
     # Without an end, the stream is usually empty, and then it is being read.

@@ -17,12 +17,13 @@ from typer.testing import CliRunner
 
 from consumer import Consumer, Order, Reject, Retry
 from consumer.cli import app
-from consumer.ledger import Operations, Selection, cloning
+from consumer.ledger import Ledger, Operations, Selection, cloning
 from consumer.ledger.pauses import Pauses
 from consumer.ledger.roles import ROLES
 from consumer.operations import cloning as operation
-from consumer.operations import dead_letters
+from consumer.operations import dead_letters, waiting
 from consumer.operations.cloning import Clone
+from consumer.operations.doctor import examine
 from consumer.operations.pauses import set_paused
 from consumer.settings import ConsumerSettings
 from consumer.tables import metadata
@@ -109,10 +110,11 @@ class Site:
         list(command.run(command.plan()))
 
     def rows(self, consumer):
-        """Return a consumer's rows in each table, without its name, identities and the deadlines that a pause moves."""
+        """Return a consumer's rows in each table, without its name, origin, identities and movable deadlines."""
         found = {}
         for name, table in TABLES.items():
             omitted = ["consumer", "give_up_at", *(column.name for column in table.columns if column.identity)]
+            omitted += ["cloned_from", "cloned_at", "cloned_handlers"]
             order = ", ".join(column.name for column in table.primary_key)
             query = f"SELECT to_jsonb(t) - %s::text[] FROM {name} t WHERE consumer = %s ORDER BY {order}"
             found[name] = self.db.execute(query, (omitted, consumer)).fetchall()
@@ -227,6 +229,103 @@ def test_consumer_that_leaves_a_topic_to_its_clone_does_not_compensate_for_its_r
     site.finish(site.worker("old", topic="other", no_handler_seconds=0.01), site.worker("new", "moves"))
     assert site.compensated == []
     assert site.db.execute("SELECT consumer, reason FROM dead_letters").fetchall() == [("old", "no_handler")]
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("topic", [TOPIC, "other"], ids=["ignored type", "left topic"])
+def test_giving_up_the_other_consumers_event_does_not_compensate(new_site, topic):
+    site = new_site()
+    site.publish(error=ValueError)
+    site.compensated = []
+    site.run_old()
+    site.clone()
+    for name in site.applied:
+        operations = Operations(name)
+        chosen = dead_letters.choose(site.db, operations, Selection(), waiting=True)
+        list(waiting.give_up(site.db, operations, chosen))
+    old = site.worker("old", "stays") if topic == TOPIC else site.worker("old", topic=topic)
+    site.shards.run(old, site.worker("new", "moves"), until=lambda: site.one("SELECT count(*) FROM dead_letters") == 2)
+    assert site.compensated == [("new", "moves")]
+
+
+@pytest.mark.long
+def test_rollback_to_the_release_from_before_the_split_applies_nothing(site):
+    site.clone()
+    split = site.worker("old", "stays")
+    moved = site.worker("new", "moves")
+    site.finish(split, moved)
+    for _ in range(2):  # a refused worker does not replace the stored handlers
+        with pytest.raises(SettingsError, match="still handles 'moves', which moved to its clone new"):
+            run_steps(site.worker("old", "stays", "moves"), 1)
+    site.publish("stays")
+    site.finish(split, moved)
+
+
+@pytest.mark.long
+def test_clone_that_never_ran_can_be_replaced_and_forgotten_at_once(site):
+    site.clone(new="nwe")
+    site.clone()
+    assert Ledger("nwe").retention.deregister(site.db, 3600) == (1, None)
+    site.finish(site.worker("old", "stays"), site.worker("new", "moves"))
+    assert [Ledger(name).retention.deregister(site.db, 3600)[0] for name in site.applied] == [0, 0]
+
+
+def first(event, session): ...
+
+
+def second(event, session): ...
+
+
+UNSPLIT = {"stays": first, "moves": first}
+SPLIT = {"stays": first, "moves": None}
+
+
+@pytest.mark.long
+@pytest.mark.parametrize(
+    ("before", "of_clone", "since", "starting", "is_refused"),
+    [
+        pytest.param(UNSPLIT, {"moves": second}, SPLIT, UNSPLIT, True, id="rollback"),
+        pytest.param(UNSPLIT, None, SPLIT, UNSPLIT, True, id="the clone has yet to start"),
+        pytest.param(UNSPLIT, {"moves": first}, "other topic", UNSPLIT, True, id="split by topic"),
+        pytest.param({"*": first}, {"moves": first}, {"*": first, "moves": None}, {"*": first}, True, id="catch-all"),
+        pytest.param(UNSPLIT, {"*": first, "stays": None}, SPLIT, UNSPLIT, True, id="catch-all of the clone"),
+        pytest.param(UNSPLIT, UNSPLIT, UNSPLIT, UNSPLIT, False, id="both keep every type"),
+        pytest.param(UNSPLIT, UNSPLIT, SPLIT, SPLIT, False, id="both keep one type"),
+        pytest.param(UNSPLIT, {"moves": first}, SPLIT, {"moves": second}, False, id="another effect is added"),
+        pytest.param(UNSPLIT, {"moves": first}, {"stays": None}, SPLIT, False, id="rollback of another removal"),
+    ],
+)
+def test_only_a_moved_handler_is_refused(new_site, before, of_clone, since, starting, is_refused):
+    site = new_site()
+    settings = ConsumerSettings(**site.settings, lanes=LANES, block_seconds=0.001)
+
+    def release(name, handlers):
+        if handlers == "other topic":
+            return Consumer(name, topics=["other"])
+        consumer = Consumer(name, topics=[TOPIC])
+        for type, function in handlers.items():
+            if function:
+                consumer.on(type)(function)
+            else:
+                consumer.ignore(type)
+        return consumer
+
+    def start(name, handlers):
+        with closing(Worker(release(name, handlers), settings)) as worker:
+            worker.run_once()
+
+    start("old", before)
+    site.clone()
+    start("old", since)
+    if of_clone:
+        start("new", of_clone)
+
+    assert any(each.code == "handler-moved" for each in examine(release("old", starting), settings)) == is_refused
+    if is_refused:
+        with pytest.raises(SettingsError, match="still handles 'moves',"):
+            start("old", starting)
+        Ledger("new").retention.deregister(site.db, 0)
+    start("old", starting)
 
 
 @pytest.mark.long
