@@ -23,8 +23,11 @@ from outbox.postgres import schema
 from outbox.relay import Relay
 from outbox.settings import RelaySettings
 
+#: The IDs ascend, like those of the writer.
 _ROWS = """
-    SELECT gen_random_uuid() AS event_id, {topic} AS topic, 'order.overdue' AS type, 'order-' || n AS key,
+    SELECT (lpad(to_hex((extract(epoch FROM now()) * 1000)::bigint), 12, '0') || '70008000' || lpad(to_hex(n), 12, '0'))
+               ::uuid AS event_id,
+           {topic} AS topic, 'order.overdue' AS type, 'order-' || n AS key,
            convert_to('{{"amount_halala": 5000, "note": "' || repeat('x', 160) || '"}}', 'UTF8') AS data {due}
     FROM generate_series(1, {events}) n
 """

@@ -22,7 +22,7 @@ _CHECK_SECONDS = 1.0
 #: The shortest time, so that a steady flow of due events is moved in groups.
 _GROUP_SECONDS = 0.1
 #: Events per topic and check: about as many as the relay seals while it publishes the previous ones.
-_PAGE = 2000
+_PAGE = 4000
 
 
 class DelayedEvents:
