@@ -448,7 +448,8 @@ class MissingTablesTranslator:
         if sqlstate(error) == _NOT_NULL_VIOLATION and violated_table(error) == "outbox_delayed":
             schema = self.schema or "public"
             command = _migrate_command(self.branch, schema)
-            raise SchemaError(f"the tables in schema {schema!r} are too old for delayed events; run: {command}") from None
+            message = f"the tables in schema {schema!r} are too old for delayed events; run: {command}"
+            raise SchemaError(message) from None
 
 
 def _other_database_error(branch: Branch, schema: str) -> SchemaError:
