@@ -313,7 +313,7 @@ def violated_table(error: BaseException) -> str | None:
     """Return the table that any driver's error names, as PostgreSQL does for the violation of a constraint."""
     cause: Any = getattr(error, "orig", None) or error
     # asyncpg has the fields on its own error, which SQLAlchemy wraps twice.
-    holders = getattr(cause, "diag", None), cause, cause.__cause__
+    holders: list[Any] = [getattr(cause, "diag", None), cause, cause.__cause__]
     return next((holder.table_name for holder in holders if hasattr(holder, "table_name")), None)
 
 
