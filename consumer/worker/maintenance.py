@@ -70,6 +70,11 @@ class Maintenance:
             self._create_partitions(raw)
         self._context.state.maintenance_due = clock.monotonic() + INTERVAL_SECONDS
 
+    def refuse_moved_handlers(self) -> None:
+        """Raise SettingsError if a worker that has yet to register has a handler that has moved to a clone."""
+        if not self._is_registered:
+            self._context.gateway.query(check_moved_handlers, self._consumer, self._ledger.schema)
+
     def trim_replay_streams(self) -> None:
         """Trim this consumer's replay streams, which no relay trims."""
         streams = set(self._subscription.replay_streams.values())
@@ -153,8 +158,7 @@ class Maintenance:
         No ledger row is purged unless the oldest event that can be republished is known for at least one topic.
 
         Raises:
-            SettingsError: Ledger retention is too short, a schedule was renamed, or a handler has moved to a clone.
-                Nothing is recorded or purged.
+            SettingsError: Ledger retention is too short, or a schedule was renamed. Nothing is recorded or purged.
         """
         needs = {topic: self._outboxes.retention_needs(topic) for topic in self._consumer.topics}
         oldest = {topic: (info.oldest, info.margin_seconds) for topic, info in needs.items()}
@@ -163,7 +167,6 @@ class Maintenance:
         with self._new_connection() as raw:
             if not self._is_registered:
                 check_schedule_names(raw, self._consumer, self._ledger.schema)
-                check_moved_handlers(raw, self._consumer, self._ledger.schema)
             register_new_topics(self._context, raw)
             if self._consumer.has_queues:
                 actions = OperatorActions(self._consumer.name, self._ledger.schema)

@@ -47,6 +47,8 @@ class PeriodicWork:
 
         self._sources = Scheduler()
         self._sources.every(INTERVAL_SECONDS, maintenance.maintain_partitions, Timer(inherited))
+        # Before any group is created: one in a topic that the consumer has left would retain that topic's events.
+        self._sources.every(INTERVAL_SECONDS, maintenance.refuse_moved_handlers)
         # Before anything that Redis says is stored.
         self._feeds = self._sources.every(INTERVAL_SECONDS, parts.feeds.verify)
         self._discovery = self._sources.paced(

@@ -262,6 +262,19 @@ def test_rollback_to_the_release_from_before_the_split_applies_nothing(site):
 
 
 @pytest.mark.long
+def test_refused_rollback_does_not_return_to_a_topic_that_the_consumer_has_left(site):
+    site.clone()
+    with closing(site.worker("old", topic="other")) as split:
+        run_steps(split, 1)
+    streams = [f"{TOPIC}:0", f"{TOPIC}:1"]
+    for stream in streams:
+        assert site.transport.drop_group("old", stream)
+    with pytest.raises(SettingsError, match="moved to its clone"):
+        run_steps(site.worker("old", "stays", "moves"), 1)
+    assert not any(site.transport.streams.has_group("old", stream) for stream in streams)
+
+
+@pytest.mark.long
 def test_clone_that_never_ran_can_be_replaced_and_forgotten_at_once(site):
     site.clone(new="nwe")
     site.clone()
