@@ -1,7 +1,8 @@
 """The list of running workers, for monitoring and for rolling deployments. It contains no payloads.
 
 No guarantee depends on it. If a report is missing, a payload that only its worker can read becomes a dead letter,
-and a new kept copy is not filled again after a worker that does not keep it has stopped.
+``ignore("*")`` skips a type that only its worker handles, and a new kept copy is not filled again after a worker that
+does not keep it has stopped.
 
 Each worker has the field ``CONSUMER worker NAME`` in the hash of `outbox.transport.reports`, which every ACL user of
 `outbox acl` can access. The value is the Redis time in seconds, a space, and a `WorkerReport` in JSON. It must have no
