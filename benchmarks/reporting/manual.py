@@ -29,25 +29,25 @@ _OMITTED_ROWS = (
     "SQLAlchemy statement: ",
     ", INSERT: ",
 )
-#: The steady-load columns of the headline figures, by variant.
-_STEADY_HEADLINES = {
-    "hand-written": "Hand-written",
-    "outbox-consumer": "With SQLAlchemy",
-    "outbox-consumer, Django": "With Django",
-    "django-reliable-outbox": "django-reliable-outbox",
-}
 #: Each table names these versions itself, because the suites are measured at different times.
 _OWN_VERSIONS = ("outbox-consumer", "commit")
 #: The prefix of the `writer` rows that have their own table.
 _DJANGO_PRODUCER = "Django: "
-#: The backlog rows of the headline figures: title, suite and variant.
+#: The backlog rows of the README's table: title, suite, and the label of our variant.
 _BACKLOG_HEADLINES = (
-    ("Consumer with `database=`, SQLAlchemy", "consumer", "SQLAlchemy: `database=`"),
-    ("Consumer with `database=`, asyncpg", "consumer", "asyncpg: `database=`"),
-    ("Consumer with `database=`, Django", "consumer", "Django: `database=`"),
-    ("Consumer, tuned with `on_batch`", "consumer", "batches: tuned, `on_batch`"),
-    ("Relay", "relay", "outbox relay"),
+    ("Publishing a backlog", "outboxes", "Own advice, publishing: outbox-consumer"),
+    ("Consuming with Django", "outboxes", "Same handler, Django cursor on psycopg: outbox-consumer"),
+    ("Consuming with asyncpg", "outboxes", "Same handler, AsyncSession on asyncpg: outbox-consumer"),
+    ("Consuming in batches", "outboxes", "Own advice, consuming in batches: outbox-consumer, `on_batch`"),
+    ("Tasks", "jobs", "Same handler, Session on psycopg: outbox-consumer"),
+    ("Async tasks", "jobs", "Same handler, AsyncSession on asyncpg: outbox-consumer"),
+    ("Tasks on both cores", "jobs", "Own advice, a process per core: outbox-consumer, a task with a Session"),
 )
+#: The steady-load rows of the README's table: title, and the keys of the figure and of its ratio.
+_STEADY_HEADLINES = (("CPU time per event", "cpu_ms", "cpu_ratio"), ("Latency", "p50_ms", "latency_ratio"))
+_HEADLINE_SUITES = ("writer", "outboxes", "jobs", "steady")
+#: The only other library in `writer` and `steady`.
+_DJANGO_PEER = "django-reliable-outbox"
 
 
 def markdown(results: dict[str, Any], suite: str) -> Iterator[str]:
@@ -134,7 +134,7 @@ def _three_way_table(variants: list[dict[str, Any]], *, baseline: str, peer: str
         rate = by_role["baseline"]["events_per_second"]["median"]
         peer_ratio = by_role["peer"]["ratio"]
         our_ratio = by_role[""]["ratio"]
-        to_peer = spread([own / other for own, other in zip(our_ratio["rounds"], peer_ratio["rounds"], strict=True)])
+        to_peer = _quotient(our_ratio, peer_ratio)
         rows.append([load, f"{rate:,.0f}", *map(_headline_ratio, (peer_ratio, our_ratio, to_peer))])
     return rows
 
@@ -167,13 +167,17 @@ def _recorded_tables(variants: list[dict[str, Any]]) -> Iterator[str]:
 
 
 def _statement_table(variants: list[dict[str, Any]]) -> list[list[str]]:
-    """Return one row per statement. Each variant of the trigger follows its baseline."""
+    """Return one row per statement, with its baseline if it has one."""
     rows = [["", "CPU time per row", "baseline", "CPU time ÷ baseline"]]
-    for baseline, trigger in zip(variants[::2], variants[1::2], strict=True):
-        statement, _, baseline_name = baseline["what"].partition(": ")[0].partition(" against ")
-        microseconds = 1e6 / trigger["events_per_second"]["median"]
-        cost_ratio = spread([1 / ratio for ratio in trigger["ratio"]["rounds"]])
-        rows.append([statement, f"{microseconds:,.0f} µs", baseline_name, _headline_ratio(cost_ratio)])
+    for variant in variants:
+        if variant["role"] == "baseline":
+            continue
+        statement, _, baseline_name = variant["what"].partition(": ")[0].partition(" against ")
+        microseconds = 1e6 / variant["events_per_second"]["median"]
+        cost_ratio = ""
+        if baseline_name:
+            cost_ratio = _headline_ratio(spread([1 / ratio for ratio in variant["ratio"]["rounds"]]))
+        rows.append([statement, f"{microseconds:,.0f} µs", baseline_name, cost_ratio])
     return rows
 
 
@@ -189,32 +193,61 @@ def _setting_items(results: dict[str, Any]) -> list[str]:
 
 
 def first(results: dict[str, Any]) -> Iterator[str]:
-    """Yield the headline figures as Markdown: the producer's cost, steady load, then a backlog."""
+    """Yield the README's table, which compares each kind of work with the best other library."""
     suites = results["suites"]
-    if not suites.keys() >= {"steady", "consumer", "relay"}:
+    if not suites.keys() >= set(_HEADLINE_SUITES):
         yield NOT_MEASURED
         return
-    sources = {}
-    if producers := _django_producers(suites.get("writer", {}).get("sides", [])):
-        yield from _format(_producer_table(producers))
-        yield ""
-        sources["Producer"] = "writer"
-    yield from _format(_steady_headlines(suites["steady"]["sides"]))
-    yield ""
-    backlog = [["Backlog (higher is better)", "Events per second", "Ratio (range)"]]
+    rows = [["Work", "This library", "Best peer", "Its result", "Ratio (range)"]]
+    rows.append(_producer_headline(suites["writer"]["sides"]))
     for title, suite, label in _BACKLOG_HEADLINES:
-        [variant] = [variant for variant in suites[suite]["sides"] if variant["what"] == label]
-        backlog.append([title, f"{variant['events_per_second']['median']:,}", _headline_ratio(variant["ratio"])])
-    yield from _format(backlog)
-    sources |= {"Steady load": "steady", "Backlog": "consumer"}
-    origins = " ".join(f"{title}: {_origin(results, suite)}." for title, suite in sources.items())
-    yield f"\nFigures are medians, and each ratio is to hand-written code. {origins}"
+        rows.append(_backlog_headline(title, suites[suite]["sides"], label))
+    rows.extend(_steady_headlines(suites["steady"]["sides"]))
+    yield from _format(rows)
+    environments = [suites[suite].get("environment", results) for suite in _HEADLINE_SUITES]
+    versions = sorted({environment["versions"]["outbox-consumer"] for environment in environments})
+    yield f"\nFigures are medians, measured with outbox-consumer {' and '.join(versions)}."
 
 
-def _origin(results: dict[str, Any], suite: str) -> str:
-    found = results["suites"][suite]
-    commit = found.get("environment", results)["versions"]["commit"]
-    return f"{found['rounds']} rounds on commit {commit}"
+def _producer_headline(variants: list[dict[str, Any]]) -> list[str]:
+    by_label = {variant["what"]: variant for variant in variants}
+    ours = by_label[f"{_DJANGO_PRODUCER}`record`"]
+    peer = by_label[f"{_DJANGO_PRODUCER}{_DJANGO_PEER}"]
+    return [
+        "A Django transaction with an event",
+        f"{_duration_ms(ours):.2f} ms",
+        _DJANGO_PEER,
+        f"{_duration_ms(peer):.2f} ms",
+        _headline_ratio(_quotient(ours["ratio"], peer["ratio"])),
+    ]
+
+
+def _backlog_headline(title: str, variants: list[dict[str, Any]], label: str) -> list[str]:
+    """Compare our variant with the fastest other library of its group."""
+    group, _, _ = label.partition(": ")
+    [ours] = [variant for variant in variants if variant["what"] == label]
+    peer_rates = {
+        variant["what"].removeprefix(f"{group}: "): variant["events_per_second"]["median"]
+        for variant in variants
+        if variant["role"] and variant["what"].startswith(f"{group}: ") and "events_per_second" in variant
+    }
+    peer = max(peer_rates, key=peer_rates.__getitem__)
+    our_rate = ours["events_per_second"]["median"]
+    return [title, f"{our_rate:,}/s", peer, f"{peer_rates[peer]:,}/s", _headline_ratio(ours["ratio"])]
+
+
+def _steady_headlines(variants: list[dict[str, Any]]) -> Iterator[list[str]]:
+    """Yield one row per figure and rate. The figures are costs, so each ratio is the peer's divided by ours."""
+    for title, figure, ratio in _STEADY_HEADLINES:
+        for rate in _rates(variants):
+            ours, peer = _django_variants(variants, rate)
+            yield [
+                f"{title}, {rate} events/s",
+                f"{ours[figure]:.1f} ms",
+                _DJANGO_PEER,
+                f"{peer[figure]:.1f} ms",
+                _headline_ratio(_quotient(peer[ratio], ours[ratio])),
+            ]
 
 
 def _django_producers(variants: list[dict[str, Any]]) -> list[dict[str, Any]]:
@@ -224,58 +257,45 @@ def _django_producers(variants: list[dict[str, Any]]) -> list[dict[str, Any]]:
 def _producer_table(variants: list[dict[str, Any]]) -> list[list[str]]:
     """Return each variant's duration, and what it adds to that of the first."""
     rows = [["Producer's transaction in Django", "Duration", "Added by the event"]]
-    baseline_ms = 1000 / variants[0]["events_per_second"]["median"]
+    baseline_ms = _duration_ms(variants[0])
     for variant in variants:
         name = variant["what"].removeprefix(_DJANGO_PRODUCER)
         if "events_per_second" not in variant:
             rows.append([name, variant["note"], ""])
             continue
-        duration_ms = 1000 / variant["events_per_second"]["median"]
+        duration_ms = _duration_ms(variant)
         added = "" if variant["role"] == "baseline" else f"{duration_ms - baseline_ms:.2f} ms"
         rows.append([name, f"{duration_ms:.2f} ms", added])
     return rows
 
 
-def _steady_headlines(variants: list[dict[str, Any]]) -> list[list[str]]:
-    """Return one row per figure and rate, and one column per entry of `_STEADY_HEADLINES`."""
-    by_label = {variant["what"]: variant for variant in variants}
-    cpu_rows = []
-    latency_rows = []
-    for rate in _rates(variants):
-        columns = [by_label[f"{rate} per second: {name}"] for name in _STEADY_HEADLINES]
-        cpu_rows.append([f"CPU time per event, {rate} per second", *(_cpu_cell(each, rate) for each in columns)])
-        latency_rows.append(
-            [f"Latency, {rate} per second", *(_time(each, "p50_ms", "latency_ratio") for each in columns)]
-        )
-    return [["Steady load (lower is better)", *_STEADY_HEADLINES.values()], *cpu_rows, *latency_rows]
+def _duration_ms(variant: dict[str, Any]) -> float:
+    return 1000 / float(variant["events_per_second"]["median"])
 
 
 def _rates(variants: list[dict[str, Any]]) -> list[int]:
     return list(dict.fromkeys(int(variant["what"].partition(" ")[0]) for variant in variants))
 
 
-def _cpu_cell(variant: dict[str, Any], rate: int) -> str:
-    percent = variant["cpu_ms"] * rate / 10
-    return f"{_time(variant, 'cpu_ms', 'cpu_ratio')}, {percent:.0f}% of a core"
-
-
-def _time(variant: dict[str, Any], figure: str, ratio: str) -> str:
-    milliseconds = f"{variant[figure]:.1f} ms"
-    if variant["role"] == "baseline":
-        return milliseconds
-    return f"{milliseconds} (ratio {variant[ratio]['median']:.2f})"
+def _django_variants(variants: list[dict[str, Any]], rate: int) -> tuple[dict[str, Any], dict[str, Any]]:
+    """Return our variant and the peer's, which have the same handler, at one rate of the steady load."""
+    by_label = {variant["what"]: variant for variant in variants}
+    return by_label[f"{rate} per second: outbox-consumer, Django"], by_label[f"{rate} per second: {_DJANGO_PEER}"]
 
 
 def _against_peer(variants: list[dict[str, Any]]) -> str:
     """Return a sentence that compares the CPU time of the two variants with Django's handler, round by round."""
-    by_label = {variant["what"]: variant for variant in variants}
     ratios = []
     for rate in _rates(variants):
-        ours = by_label[f"{rate} per second: outbox-consumer, Django"]["cpu_ratio"]["rounds"]
-        theirs = by_label[f"{rate} per second: django-reliable-outbox"]["cpu_ratio"]["rounds"]
-        ratio = spread([own / other for own, other in zip(ours, theirs, strict=True)])
+        ours, peer = _django_variants(variants, rate)
+        ratio = _quotient(ours["cpu_ratio"], peer["cpu_ratio"])
         ratios.append(f"{_headline_ratio(ratio)} at {rate} per second")
-    return f"\nWith the same handler, our CPU time divided by that of django-reliable-outbox is {', '.join(ratios)}."
+    return f"\nWith the same handler, our CPU time divided by that of {_DJANGO_PEER} is {', '.join(ratios)}."
+
+
+def _quotient(dividend: dict[str, Any], divisor: dict[str, Any]) -> dict[str, Any]:
+    """Divide two results of `spread` round by round."""
+    return spread([top / bottom for top, bottom in zip(dividend["rounds"], divisor["rounds"], strict=True)])
 
 
 def _headline_ratio(ratio: dict[str, Any]) -> str:

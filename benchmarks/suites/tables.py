@@ -3,10 +3,10 @@
 * One-row transactions record no event, increment a version and call `record`, or leave the event to the trigger. Each
   variant has its own table. They alternate in short slices, because COMMIT latency varies with other disk activity.
   No relay runs during these writes.
-* Single statements are compared with a baseline while a relay runs; see `_COMPARISONS`. Their duration is the CPU time
-  of their PostgreSQL backend, which depends less on the machine's load than the elapsed time does.
-* Two writes that cannot use cached plans are compared with 0.7.0 in the same way: a connection's first, and one after a
-  migration. No relay runs, because it would renew the trigger function.
+* Single statements run beside a relay, and the bulk ones have a baseline; see `_COMPARISONS`. Their duration is the CPU
+  time of their PostgreSQL backend, which depends less on the machine's load than the elapsed time does.
+* Two writes that cannot use cached plans are timed in the same way: a connection's first, and one after a migration.
+  No relay runs, because it would renew the trigger function.
 * The seed runs ``outbox record-rows`` through a relay and a worker into another database, and ends when the copy has
   the last row. It has no baseline and takes longer than the rest, so only the first round includes it.
 
@@ -21,11 +21,10 @@ import sys
 import time
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import ExitStack, contextmanager
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, field
 from functools import partial
-from typing import Any, Literal
+from typing import Any
 
-import alembic.command
 import psycopg
 import redis
 import sqlalchemy
@@ -53,13 +52,6 @@ _STATEMENTS = {
 _NAMED_PARAMETERS = {name: f":{name}" for name in ("id", "name", "cents")}
 _CHECKSUM = "SELECT ARRAY[count(*), sum(hashtext((id, name, cents)::text))] FROM products"
 
-#: The schema revision of version 0.7.0.
-_OLD_REVISION = "outbox_0018"
-#: What today's relay needs to list the recorded tables in that schema. No write calls these functions.
-_OLD_SCHEMA_STUBS = """
-    ALTER TABLE outbox_recordings ADD changed bigint NOT NULL DEFAULT 0, ADD slow text;
-    CREATE FUNCTION _outbox_differences(jsonb, jsonb) RETURNS text RETURN NULL
-"""
 _BULK_SLICES = 2
 _PARTITIONS = 4
 _BULK_UPDATE = "UPDATE {table} SET cents = cents + 1"
@@ -94,35 +86,43 @@ _VARIANTS = (_NO_EVENT, _RECORD, _TRIGGER)
 
 
 @dataclass(frozen=True)
-class _Comparison:
+class _Statement:
     """A statement on a recorded table.
 
     Attributes:
-        statement: A one-row statement has the key as its parameter.
-        baseline: ``0.7.0`` runs the statement with that version's triggers, ``no event`` runs it on a table without
-            triggers, and ``direct insert`` runs `_DIRECT_INSERT` there.
+        text: A one-row statement has the key as its parameter.
         events_per_row: How many events the trigger must record.
     """
 
     name: str
-    statement: str
-    baseline: Literal["0.7.0", "no event", "direct insert"]
+    text: str
     is_partitioned: bool = False
     events_per_row: int = 1
 
+    def on(self, table: str) -> str:
+        """Return the SQL for `table`, or for its partitioned counterpart."""
+        suffix = "_partitioned" if self.is_partitioned else ""
+        return self.text.format(table=table + suffix)
 
+
+_ONE_ROW_STATEMENTS = (
+    _Statement("one-row UPDATE", f"{_BULK_UPDATE} WHERE id = %s"),
+    _Statement("one-row INSERT", "INSERT INTO {table} VALUES (-%s::bigint, repeat('x', 170), 0)"),
+    _Statement("one-row DELETE", "DELETE FROM {table} WHERE id = -%s::bigint"),
+    _Statement("one-row UPDATE of an unlisted column", f"{_BULK_UNLISTED} WHERE id = %s", events_per_row=0),
+    _Statement("one-row UPDATE, partitioned", f"{_BULK_UPDATE} WHERE id = %s", is_partitioned=True),
+)
+#: Each bulk statement, and its baseline on a table without triggers.
 _COMPARISONS = (
-    _Comparison("one-row UPDATE", f"{_BULK_UPDATE} WHERE id = %s", "0.7.0"),
-    _Comparison("one-row INSERT", "INSERT INTO {table} VALUES (-%s::bigint, repeat('x', 170), 0)", "0.7.0"),
-    _Comparison("one-row DELETE", "DELETE FROM {table} WHERE id = -%s::bigint", "0.7.0"),
-    _Comparison("one-row UPDATE of an unlisted column", f"{_BULK_UNLISTED} WHERE id = %s", "0.7.0", events_per_row=0),
-    _Comparison("one-row UPDATE, partitioned", f"{_BULK_UPDATE} WHERE id = %s", "0.7.0", is_partitioned=True),
-    _Comparison("bulk UPDATE", _BULK_UPDATE, "0.7.0"),
-    _Comparison("bulk UPDATE of an unlisted column", _BULK_UNLISTED, "0.7.0", events_per_row=0),
-    _Comparison("bulk UPDATE, partitioned", _BULK_UPDATE, "0.7.0", is_partitioned=True),
-    _Comparison("bulk UPDATE", _BULK_UPDATE, "direct insert"),
-    _Comparison("bulk UPDATE of an unlisted column", _BULK_UNLISTED, "no event", events_per_row=0),
-    _Comparison("bulk UPDATE, partitioned", _BULK_UPDATE, "direct insert", is_partitioned=True),
+    (_Statement("bulk UPDATE", _BULK_UPDATE), _Statement("direct insert", _DIRECT_INSERT)),
+    (
+        _Statement("bulk UPDATE of an unlisted column", _BULK_UNLISTED, events_per_row=0),
+        _Statement("no event", _BULK_UNLISTED, events_per_row=0),
+    ),
+    (
+        _Statement("bulk UPDATE, partitioned", _BULK_UPDATE, is_partitioned=True),
+        _Statement("direct insert", _DIRECT_INSERT, is_partitioned=True),
+    ),
 )
 
 
@@ -148,31 +148,17 @@ def run(bench: Bench) -> None:
 
 
 @contextmanager
-def _database(
-    bench: Bench, name: str, branch: schema.Branch, migrate: Callable[[str, schema.Branch], object] = schema.upgrade
-) -> Iterator[tuple[str, _Connection]]:
+def _database(bench: Bench, name: str, branch: schema.Branch) -> Iterator[tuple[str, _Connection]]:
     """Create a database with the outbox's or the consumer's tables, and yield its URL and a connection."""
     server = conninfo_to_dict(bench.postgres)
     url = f"postgresql://{server['user']}@{server['host']}:{server['port']}/{name}"
     with psycopg.connect(bench.postgres, autocommit=True) as admin:
         admin.execute(sql.SQL("CREATE DATABASE {}").format(sql.Identifier(name)))
-        migrate(url, branch)
+        schema.upgrade(url, branch)
         with psycopg.connect(url, autocommit=True) as db:
             yield url, db
         # Otherwise autovacuum would visit it during a later measurement.
         admin.execute(sql.SQL("DROP DATABASE {} WITH (FORCE)").format(sql.Identifier(name)))
-
-
-def _migrate_to_old_revision(url: str, branch: schema.Branch) -> None:
-    """Install the schema of 0.7.0. Label it as current, because the relay refuses an older revision."""
-    engine = sqlalchemy.create_engine("postgresql+psycopg://", creator=lambda: psycopg.connect(url))
-    config = schema._config(branch, "public")
-    with engine.begin() as connection:
-        config.attributes["connection"] = connection
-        alembic.command.upgrade(config, _OLD_REVISION)
-        connection.exec_driver_sql(_OLD_SCHEMA_STUBS)
-        connection.exec_driver_sql("UPDATE outbox_schema_version SET version_num = %s", (schema.head(branch),))
-    engine.dispose()
 
 
 def _create_table(db: _Connection, name: str, rows: int, *, is_partitioned: bool = False) -> None:
@@ -278,47 +264,24 @@ class _Probe:
         time.sleep(_PROBE_INTERVAL_SECONDS)
 
 
-@dataclass(frozen=True)
-class _Side:
-    """One side of a comparison. `probe` belongs to the database in which the statement runs."""
-
-    label: str
-    role: str
-    probe: _Probe
-    statement: str
-    events_per_row: int
-
-
-def _label(statement: str, baseline: str, role: str) -> str:
-    """Return a side's label. It includes the baseline, because a statement can have several."""
-    return f"{statement} against {baseline}: {role or 'trigger'}"
-
-
 def _measure_uncached_writes(bench: Bench) -> None:
-    with (
-        _database(bench, "current", "outbox") as current,
-        _database(bench, "old", "outbox", _migrate_to_old_revision) as old,
-    ):
-        sides = bench.order([("baseline", *old), ("", *current)])
-        turns = sides * _SLICES * _UNCACHED_WRITES_PER_SLICE
-        for _, _, db in sides:
-            _create_table(db, "recorded", bench.events)
-            _record_changes(db, "recorded")
-        for role, url, _ in turns:
-            with psycopg.connect(url, autocommit=True) as db:
-                _measure_uncached_write(bench, "one-row UPDATE, a connection's first", role, db)
-        for _, _, db in sides:
-            db.execute("ALTER TABLE recorded RENAME name TO title")
+    writes = _SLICES * _UNCACHED_WRITES_PER_SLICE
+    with _database(bench, "uncached", "outbox") as (url, db):
+        _create_table(db, "recorded", bench.events)
+        _record_changes(db, "recorded")
+        for _ in range(writes):
+            with psycopg.connect(url, autocommit=True) as new_connection:
+                _measure_uncached_write(bench, "one-row UPDATE, a connection's first", new_connection)
+        db.execute("ALTER TABLE recorded RENAME name TO title")
+        with db.transaction(force_rollback=True):
+            db.execute(_UNCACHED_UPDATE)  # warms up the connection
+        for _ in range(writes):
             with db.transaction(force_rollback=True):
-                db.execute(_UNCACHED_UPDATE)  # warms up the connection
-        for role, _, db in turns:
-            with db.transaction(force_rollback=True):
-                _measure_uncached_write(bench, "one-row UPDATE after a migration, rolled back", role, db)
+                _measure_uncached_write(bench, "one-row UPDATE after a migration, rolled back", db)
 
 
-def _measure_uncached_write(bench: Bench, name: str, role: str, db: _Connection) -> None:
-    label = _label(name, "0.7.0", role)
-    with _measure_backend(bench, label, role, db, flush=False) as measurement:
+def _measure_uncached_write(bench: Bench, label: str, db: _Connection) -> None:
+    with _measure_backend(bench, label, "alone", db, flush=False) as measurement:
         measurement.events = db.execute(_UNCACHED_UPDATE).rowcount
     # Counting the events beforehand would fill a new connection's caches.
     latest = "SELECT (convert_from(data, 'UTF8')::json ->> 'cents')::int FROM outbox ORDER BY version DESC LIMIT 1"
@@ -327,74 +290,48 @@ def _measure_uncached_write(bench: Bench, name: str, role: str, db: _Connection)
 
 
 def _measure_statements(bench: Bench) -> None:
+    key_prefix = "statements:"
     with (
-        _database_with_relay(bench, "current", schema.upgrade) as current,
-        _database_with_relay(bench, "old", _migrate_to_old_revision) as old,
-    ):
-        _create_table(current.db, "plain", bench.events)
-        _create_table(current.db, "plain_partitioned", bench.events, is_partitioned=True)
-        for comparison in _COMPARISONS:
-            sides = bench.order(_sides(comparison, current, old))
-            if "%s" in comparison.statement:
-                _compare_one_row(bench, sides)
-            else:
-                _compare_bulk(bench, sides)
-
-
-@contextmanager
-def _database_with_relay(bench: Bench, name: str, migrate: Callable[[str, schema.Branch], object]) -> Iterator[_Probe]:
-    """Create a database with two recorded tables, and yield its probe once its relay is publishing."""
-    key_prefix = f"{name}:"
-    with (
-        _database(bench, name, "outbox", migrate) as (url, db),
+        _database(bench, "statements", "outbox") as (url, db),
         redis.Redis.from_url(bench.valkey, socket_timeout=None) as client,
         running("outbox relay", OURS.environment(url, bench.valkey, OUTBOX_KEY_PREFIX=key_prefix)),
     ):
-        _create_table(db, "recorded", bench.events)
-        _create_table(db, "recorded_partitioned", bench.events, is_partitioned=True)
+        for table in ("recorded", "plain"):
+            _create_table(db, table, bench.events)
+            _create_table(db, f"{table}_partitioned", bench.events, is_partitioned=True)
         _record_changes(db, "recorded")
         _record_changes(db, "recorded_partitioned")
         probe = _Probe(db, client, key_prefix)
-        probe.send()
-        yield probe
+        probe.send()  # waits until the relay is publishing
+        for statement in _ONE_ROW_STATEMENTS:
+            _measure_one_row(bench, db, statement)
+        for statement, baseline in _COMPARISONS:
+            _compare_bulk(bench, probe, statement, baseline)
 
 
-def _sides(comparison: _Comparison, current: _Probe, old: _Probe) -> tuple[_Side, _Side]:
-    """Return the baseline and the trigger."""
-    suffix = "_partitioned" if comparison.is_partitioned else ""
-    statement = comparison.statement.format(table=f"recorded{suffix}")
-    label = partial(_label, comparison.name, comparison.baseline)
-    trigger = _Side(label(""), "", current, statement, comparison.events_per_row)
-    baseline = replace(trigger, label=label("baseline"), role="baseline")
-    if comparison.baseline == "0.7.0":
-        return replace(baseline, probe=old), trigger
-    if comparison.baseline == "direct insert":
-        return replace(baseline, statement=_DIRECT_INSERT.format(table=f"plain{suffix}")), trigger
-    return replace(baseline, statement=comparison.statement.format(table=f"plain{suffix}")), trigger
+def _measure_one_row(bench: Bench, db: _Connection, statement: _Statement) -> None:
+    count = max(2, bench.events // 20)
+    query = statement.on("recorded")
+    keys = itertools.count(1)
+    with _checking_events(db, statement, rows=_WARMUP_TRANSACTIONS + count):
+        for key in itertools.islice(keys, _WARMUP_TRANSACTIONS):
+            db.execute(query, (key,))
+        with _measure_backend(bench, statement.name, "alone", db, flush=False) as measurement:
+            for key in itertools.islice(keys, count):
+                measurement.events += db.execute(query, (key,)).rowcount
 
 
-def _compare_one_row(bench: Bench, sides: list[_Side]) -> None:
-    count = max(2, bench.events // 20 // _SLICES)
-    with _checking_events(sides, rows=_WARMUP_TRANSACTIONS + count * _SLICES):
-        keys = {side.label: itertools.count(1) for side in sides}
-        for side in sides:
-            for key in itertools.islice(keys[side.label], _WARMUP_TRANSACTIONS):
-                side.probe.db.execute(side.statement, (key,))
-        for side in sides * _SLICES:
-            with _measure_backend(bench, side.label, side.role, side.probe.db, flush=False) as measurement:
-                for key in itertools.islice(keys[side.label], count):
-                    measurement.events += side.probe.db.execute(side.statement, (key,)).rowcount
-
-
-def _compare_bulk(bench: Bench, sides: list[_Side]) -> None:
-    for side in sides * _BULK_SLICES:
-        side.probe.send()  # waits until the relay has published the previous statement's events
-        side.probe.db.execute("VACUUM ANALYZE")  # so that autovacuum does not run during the measurement
+def _compare_bulk(bench: Bench, probe: _Probe, trigger: _Statement, baseline: _Statement) -> None:
+    sides = bench.order([(baseline, "plain", "baseline"), (trigger, "recorded", "")])
+    for statement, table, role in sides * _BULK_SLICES:
+        label = f"{trigger.name} against {baseline.name}: {role or 'trigger'}"
+        probe.send()  # waits until the relay has published the previous statement's events
+        probe.db.execute("VACUUM ANALYZE")  # so that autovacuum does not run during the measurement
         with (
-            _checking_events([side], rows=bench.events),
-            _measure_backend(bench, side.label, side.role, side.probe.db, flush=True) as measurement,
+            _checking_events(probe.db, statement, rows=bench.events),
+            _measure_backend(bench, label, role, probe.db, flush=True) as measurement,
         ):
-            measurement.events = side.probe.db.execute(side.statement).rowcount
+            measurement.events = probe.db.execute(statement.on(table)).rowcount
 
 
 @contextmanager
@@ -407,15 +344,14 @@ def _measure_backend(bench: Bench, label: str, role: str, db: _Connection, *, fl
 
 
 @contextmanager
-def _checking_events(sides: list[_Side], rows: int) -> Iterator[None]:
-    """Raise `Unavailable` unless the block records the events of `rows` rows in each side's database."""
+def _checking_events(db: _Connection, statement: _Statement, rows: int) -> Iterator[None]:
+    """Raise `Unavailable` unless the block records the statement's events for `rows` rows."""
     count = "SELECT count(*) FROM outbox"
-    before = [value(side.probe.db, count) for side in sides]
+    before = value(db, count)
     yield
-    for side, earlier in zip(sides, before, strict=True):
-        recorded = value(side.probe.db, count) - earlier
-        if recorded != rows * side.events_per_row:
-            raise Unavailable(f"{side.label} recorded {recorded} events for {rows} rows")
+    recorded = value(db, count) - before
+    if recorded != rows * statement.events_per_row:
+        raise Unavailable(f"{statement.name} recorded {recorded} events for {rows} rows")
 
 
 def _measure_seed(bench: Bench, rows: int) -> None:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import re
 import sys
 from pathlib import Path
 from typing import Any
@@ -51,12 +50,3 @@ def test_manual_has_every_suite_with_enough_rounds() -> None:
     results = json.loads(publish.PUBLISHED.read_text())
     assert results["suites"].keys() == set(SUITES)
     assert report.unsupported_ratios(results) == []
-
-
-def test_headline_figures_name_a_commit_and_the_backlog_has_one_origin() -> None:
-    results = json.loads(publish.PUBLISHED.read_text())
-    steady, consumer, relay = (results["suites"][name] for name in ("steady", "consumer", "relay"))
-    assert consumer.get("environment") == relay.get("environment")
-    assert consumer["rounds"] == relay["rounds"]
-    for suite in (steady, consumer):
-        assert re.fullmatch("[0-9a-f]{8,}", suite.get("environment", results)["versions"].get("commit", ""))

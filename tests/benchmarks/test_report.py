@@ -131,23 +131,26 @@ def test_steady_load_compares_cpu_time_and_latency_instead_of_rates() -> None:
     assert lines[7].endswith("django-reliable-outbox is 0.75 (0.75 to 0.75) at 20 per second.")
 
 
-def test_headline_figures_give_times_and_shares_of_a_core_beside_the_ratios() -> None:
+def test_headline_ratio_is_to_the_best_peer_and_below_one_where_we_are_behind() -> None:
     producers = [
         Measurement("Django: no event", "baseline", 100, 0.1),
         Measurement("Django: `record`", "", 100, 0.125),
+        Measurement("Django: django-reliable-outbox", "peer", 100, 0.25),
     ]
-    suites = {
-        "writer": {"sides": summary([producers]), "rounds": 1},
-        "steady": steady_suite() | {"environment": {"versions": {"commit": "bbbbbbbb"}}},
-        "consumer": {"sides": [], "rounds": 6},
-        "relay": {"sides": []},
-    }
+    backlogs: dict[str, list[Measurement]] = {"outboxes": [], "jobs": []}
     for _, suite, label in manual._BACKLOG_HEADLINES:
-        row = {"what": label, "events_per_second": report.spread([1200]), "ratio": report.spread([0.9, 0.96, 1.1])}
-        suites[suite]["sides"].append(row)
-    markdown = "\n".join(manual.first({"suites": suites, "versions": {"commit": "aaaaaaaa"}}))
-    assert "| `record` | 1.25 ms | 0.25 ms |" in markdown
-    assert "20 per second | 3.0 ms, 6% of a core | 6.0 ms (ratio 2.00), 12% of a core |" in markdown
-    assert "| Latency, 20 per second | 8.0 ms | 4.0 ms (ratio 0.50) |" in markdown
-    assert "| Relay | 1,200 | 0.96 (0.90 to 1.10) |" in markdown
-    assert markdown.endswith("Steady load: 3 rounds on commit bbbbbbbb. Backlog: 6 rounds on commit aaaaaaaa.")
+        group, _, _ = label.partition(": ")
+        backlogs[suite] += [
+            Measurement(label, "", 1200, 1.0),
+            Measurement(f"{group}: ours, tuned", "", 9000, 1.0),
+            Measurement(f"{group}: slow", "peer", 100, 1.0),
+            Measurement(f"{group}: fast", "baseline", 1500, 1.0),
+            Measurement(f"{group}: absent", "peer", note="cannot be installed"),
+        ]
+    suites = {name: {"sides": summary([rows])} for name, rows in (backlogs | {"writer": producers}).items()}
+    suites["steady"] = steady_suite() | {"environment": {"versions": {"outbox-consumer": "2.0"}}}
+    lines = "\n".join(manual.first({"suites": suites, "versions": {"outbox-consumer": "1.0"}})).splitlines()
+    assert lines[2].endswith("| 1.25 ms | django-reliable-outbox | 2.50 ms | 2.00 (2.00 to 2.00) |")
+    assert "| Tasks | 1,200/s | fast | 1,500/s | 0.80 (0.80 to 0.80) |" in lines
+    assert "| Latency, 20 events/s | 8.0 ms | django-reliable-outbox | 16.0 ms | 2.00 (2.00 to 2.00) |" in lines
+    assert lines[-1].endswith("outbox-consumer 1.0 and 2.0.")

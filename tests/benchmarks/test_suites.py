@@ -172,7 +172,7 @@ def test_tables_compares_the_writes_and_seeds_a_copy(bench: Bench, monkeypatch: 
     monkeypatch.setattr(pipeline, "_STALL_SECONDS", 60)
     tables.run(bench)
     *writes, seed = report.summary([bench.measurements])
-    assert all("ratio" in row for row in writes)
+    assert all(("ratio" in row) != row["what"].startswith("one-row ") for row in writes)
     assert "ratio" not in seed
     assert seed["events"] == 10 * bench.events
     assert min(seed["command_seconds"], seed["command_memory_mb"], seed["longest_probe_ms"], seed["worker_cpu_us"]) > 0
