@@ -37,6 +37,7 @@ _DJANGO_PRODUCER = "Django: "
 _BACKLOG_HEADLINES = (
     ("Publishing a backlog", "outboxes", "Own advice, publishing: outbox-consumer"),
     ("Consuming with Django", "outboxes", "Same handler, Django cursor on psycopg: outbox-consumer"),
+    ("Consuming with Django, 8 threads", "outboxes", "Own advice, consuming: outbox-consumer, Django, 8 threads"),
     ("Consuming with asyncpg", "outboxes", "Same handler, AsyncSession on asyncpg: outbox-consumer"),
     ("Consuming in batches", "outboxes", "Own advice, consuming in batches: outbox-consumer, `on_batch`"),
     ("Tasks", "jobs", "Same handler, Session on psycopg: outbox-consumer"),
@@ -299,7 +300,8 @@ def _quotient(dividend: dict[str, Any], divisor: dict[str, Any]) -> dict[str, An
 
 
 def _headline_ratio(ratio: dict[str, Any]) -> str:
-    return f"{ratio['median']:.2f} ({ratio['min']:.2f} to {ratio['max']:.2f})"
+    decimals = 1 if ratio["min"] >= 10 else 2  # results have three significant digits
+    return f"{ratio['median']:.{decimals}f} ({ratio['min']:.{decimals}f} to {ratio['max']:.{decimals}f})"
 
 
 def setting(results: dict[str, Any]) -> Iterator[str]:
