@@ -286,9 +286,8 @@ def errors() -> Iterator[str]:
             continue
         retryable = " Retryable." * kind.retryable
         parent = next(base for base in kind.__mro__[1:] if not base.__name__.startswith("_"))
-        inheritance = f" Subclass of [{parent.__name__}](#{parent.__name__.lower()})." * (
-            parent is not outbox.errors.OutboxError
-        )
+        anchor = "other-errors" if parent.__name__ in OPERATIONAL_ERRORS else parent.__name__.lower()
+        inheritance = f" Subclass of [{parent.__name__}](#{anchor})." * (parent is not outbox.errors.OutboxError)
         yield f"\n## {name}\n\n{_markdown(meaning)}{inheritance}{retryable}\n"
         yield f"**Action:** {_markdown(remedy)}" + "\n" * bool(attributes)
         for attribute in re.split(r"\n(?=    \w)", attributes) if attributes else []:
