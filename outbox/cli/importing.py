@@ -46,7 +46,7 @@ def import_or_report(name: str) -> ModuleType:
         print_exception(trimmed)
         message = f"cannot import {name!r}: {type(error).__name__}: {error}"
         if _is_missing_library_name(error):
-            message += '. If an earlier release had this name, see "Upgrade the package" in the manual'
+            message += '. After an upgrade, see "Deployments and upgrades > Upgrade the package" in the manual'
         raise SettingsError(message) from None
 
 
