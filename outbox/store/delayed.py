@@ -20,14 +20,21 @@ from outbox.postgres.schema import is_readable
 from outbox.store.filters import filter_condition
 from outbox.store.statements import Connection, Queries
 
+#: The payload bytes after which a page of due rows ends, so that its statement ends within a ``statement_timeout``.
+_RELEASE_BYTES = 32 * 2**20
+
 _RELEASE = """
     WITH released AS (DELETE FROM {outbox_delayed} WHERE {fence} AND SELECTION RETURNING *)
     INSERT INTO {outbox} ({columns}) SELECT {columns} FROM released ORDER BY due_at, event_id
 """
 #: Deleting by ctid saves an index probe per row. A row that is replaced meanwhile is left to the next call.
 _DUE = """ctid = ANY (ARRAY(
-    SELECT ctid FROM {outbox_delayed} WHERE topic = %(topic)s AND due_at <= to_timestamp(%(until)s::float8)
-    ORDER BY due_at LIMIT %(limit)s FOR UPDATE SKIP LOCKED))"""
+    SELECT ctid FROM (
+        SELECT ctid, sum(bytes) OVER (ORDER BY due_at ROWS UNBOUNDED PRECEDING) - bytes AS bytes_before FROM (
+            SELECT ctid, due_at, octet_length(data) AS bytes FROM {outbox_delayed}
+            WHERE topic = %(topic)s AND due_at <= to_timestamp(%(until)s::float8)
+            ORDER BY due_at LIMIT %(limit)s FOR UPDATE SKIP LOCKED) AS due
+    ) AS page WHERE bytes_before < %(bytes)s))"""
 _BY_ID = """topic = %(topic)s AND event_id = ANY (ARRAY(
     SELECT event_id FROM {outbox_delayed} WHERE topic = %(topic)s AND event_id = ANY (%(ids)s::uuid[])
     ORDER BY event_id FOR UPDATE))"""
@@ -110,8 +117,12 @@ class DelayedQueries(Queries):
         )
 
     def release_due(self, connection: Connection, topic: str, until: float, limit: int) -> int:
-        """Move up to `limit` rows due by Unix time `until` to the outbox. Uses outbox_delayed_due."""
-        return connection.execute(self._sql(_RELEASE_DUE), {"topic": topic, "until": until, "limit": limit}).rowcount
+        """Move up to `limit` rows due by Unix time `until` to the outbox. Uses outbox_delayed_due.
+
+        If the rows are large, it moves fewer, although more are due.
+        """
+        parameters = {"topic": topic, "until": until, "limit": limit, "bytes": _RELEASE_BYTES}
+        return connection.execute(self._sql(_RELEASE_DUE), parameters).rowcount
 
     def release(self, connection: Connection, topic: str, ids: Collection[uuid.UUID]) -> int:
         """Move jobs to the outbox and return their number. Uses outbox_delayed_pkey."""

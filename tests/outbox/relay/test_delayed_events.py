@@ -93,6 +93,17 @@ def test_burst_is_released_while_its_first_events_are_published(site, monkeypatc
     assert sorted(site.ids()) == burst
 
 
+@pytest.mark.parametrize(("limit", "first_page"), [(1, 1), (2500, 3)])
+def test_large_events_are_released_in_smaller_pages(site, monkeypatch, limit, first_page):
+    monkeypatch.setattr("outbox.store.delayed._RELEASE_BYTES", limit)
+    events = [site.delay(PAST - n * HOUR, payload="x" * 1000)[0] for n in range(4)]
+    assert Store().delayed.release_due(site.db, TOPIC, PAST.timestamp(), 100) == first_page
+    relay = site.relay()
+    for _ in range(3):
+        a_second_later(relay)
+    assert site.ids() == events[::-1]
+
+
 @pytest.mark.parametrize("failing_page", [1, 2], ids=["before publishing", "while publishing"])
 @pytest.mark.parametrize("is_reply_lost", [False, True])
 def test_crash_around_the_release_with_redis_losing_its_data(site, monkeypatch, is_reply_lost, failing_page):
