@@ -7,7 +7,7 @@ from contextlib import closing, suppress
 
 from consumer.handlers import Consumer
 from consumer.ledger.gaps import Gap, Gaps
-from consumer.ledger.operator.gap_reports import START_REMEDY, summarize_gap
+from consumer.ledger.operator.gap_reports import summarize_gap
 from consumer.settings import ConsumerSettings
 from outbox.diagnostics.judge.consumer_problems import gap_problem
 from outbox.doctor import Finding, connect, warning
@@ -38,7 +38,8 @@ def check_new_topics(
             "consumer-gap",
             f"topic {topic} is new to consumer {consumer.name}, which states no start, and Redis may no longer have "
             "its earlier events. If only the outbox has some, workers will not read the topic",
-            f"{START_REMEDY}.",
+            'Set Consumer(start="earliest") to receive them, or start="latest" to skip them. If its handlers ran under '
+            "another consumer's name, run `consumer clone` with a name that has never started instead.",
         )
 
 

@@ -15,7 +15,7 @@ CONDITIONS: Final = ("backfilling", "stalled", "needs_start", "skipped", "expire
 #: A backfill that has not advanced for this long is reported as stalled.
 STALLED_SECONDS = 120.0
 #: Either value would be wrong for a consumer that continues another one, whose ledger it lacks.
-START_REMEDY: Final = (
+_START_REMEDY: Final = (
     'Set Consumer(start="earliest") to receive them, or start="latest" to skip them. If its handlers ran under another '
     "consumer's name, that would repeat or lose events: run `consumer clone` with a name that has never started instead"
 )
@@ -97,7 +97,7 @@ def _summarize_guard(gap: Gap) -> GapSummary | None:
             "needs_start",
             f"{unread}, because it states no start and would skip events of {gap.stream} that only the outbox still "
             f"has (at most {gap.events:,})",
-            START_REMEDY,
+            _START_REMEDY,
             gap.through,
         )
     # Without an end, the stream is usually empty, and then it is being read.
