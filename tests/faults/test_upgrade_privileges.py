@@ -95,7 +95,10 @@ def test_each_role_has_the_same_access_after_the_upgrade(commit, upgrade, releas
     earlier_tables = {table for table, _ in before[application]}
     tables = {table for table, _ in db.execute(ACCESS, {"role": db.info.user})}
     for role in roles:
-        assert {each for each in after[role] if each[0] in earlier_tables} == before[role], role
+        expected = set(before[role])
+        if ("outbox", "INSERT") in expected and "outbox_delayed" in earlier_tables:
+            expected.add(("outbox_delayed", "INSERT"))  # a producer may record delayed events
+        assert {each for each in after[role] if each[0] in earlier_tables} == expected, role
     assert after[anon] == set()
     assert {privilege for _, privilege in after[producer]} == {"INSERT"}
     assert {table for table, _ in after[producer] if not table.startswith("outbox")} == set()

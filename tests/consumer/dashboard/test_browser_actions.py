@@ -113,7 +113,7 @@ def test_page_after_an_action_has_the_same_layout_and_takes_no_second_click(brow
 
 def test_filter_outlasts_an_action_and_going_back(browser, tenants, mailer, rows):
     with operator(browser, mailer, "/dead/wallet/") as page:
-        page.get_by_label("Context").fill("Tenant = acme ")
+        page.get_by_label("Context", exact=True).fill("Tenant = acme ")
         page.get_by_role("button", name="Search").click()
         page.get_by_text("2 of 6 dead letters").wait_for()
         page.get_by_role("link", name="Discard all").click()

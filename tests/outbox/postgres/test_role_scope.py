@@ -143,8 +143,10 @@ def test_manual_separates_the_databases_of_an_earlier_release(server, release): 
     with pytest.raises(psycopg.errors.RaiseException, match="privileges in database staging"):
         server.apply("production")
 
+    expected = {login: set(tables) for login, tables in before.items()}
+
     def assert_staging_works():
-        assert {login: server.usable_tables("staging", f"staging_{login}") for login in before} == before
+        assert {login: server.usable_tables("staging", f"staging_{login}") for login in before} == expected
         server.run("staging", "UPDATE patients SET diagnosis = diagnosis || '.'", "staging_owner")
         with server.connect("staging", "staging_shop") as shop, shop.transaction():
             record(shop, Event(topic="t", type="e", payload=1))
@@ -155,6 +157,8 @@ def test_manual_separates_the_databases_of_an_earlier_release(server, release): 
     server.apply("staging", "--prefix", "staging")
     assert_staging_works()
     server.run("staging", shown("docs/operations/roles.md", "separate"))
+    for producer in "shop", "wallet":
+        expected[producer].add("outbox_delayed")  # the new writer role may record delayed events
     assert_staging_works()
     members = server.run("staging", shown("docs/operations/roles.md", "members"))
     assert {member for member, _ in members} == {f"production_{login}" for login in before}
