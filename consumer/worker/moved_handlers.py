@@ -1,10 +1,12 @@
-"""Refuse a release from before a split, which would apply the events that the consumer's clone applies too.
+"""Refuse a release from before a split or rename, which would apply the events that the clone applies too.
 
-Two consumers may handle one type with different effects. A handler therefore counts as moved only if all of these hold:
+Two consumers may handle one type with different effects. A worker is therefore refused only if it has the function that
+handled a type when the consumer was cloned, the clone handles that type, and one of these holds:
 
-* The consumer had that function for the type when it was cloned.
-* A worker of the consumer has since started without a handler for the type, and is the last that has started.
-* The clone has a handler for the type.
+* The consumer's worker that started last had no handler for the type, so the type has moved.
+* None of the worker's handlers has changed since the clone.
+
+An unfinished clone does not count. It cannot run, and its next attempt copies the consumer again.
 """
 
 from __future__ import annotations
@@ -12,16 +14,36 @@ from __future__ import annotations
 from consumer.handlers import Consumer, Registered
 from consumer.handlers.table import CATCH_ALL
 from consumer.ledger import Connection
+from consumer.ledger.cloning import is_clone, unfinished_clone
+from consumer.ledger.pauses import Pauses
 from consumer.ledger.splits import HandlerNames, Split, Splits
 from outbox.errors import SettingsError
 
 
 def check_moved_handlers(connection: Connection, consumer: Consumer, schema: str) -> None:
     """Call before `store_handlers`. Raises SettingsError if the consumer has a handler that has moved to its clone."""
-    for split in Splits(consumer.name, schema).all(connection):
-        if split.topic not in consumer.topics:
+    splits = Splits(consumer.name, schema).all(connection)
+    for clone in sorted({split.clone for split in splits}):
+        if unfinished_clone(clone, Pauses(clone, schema).current(connection)):
             continue
-        if types := _moved_types(split, _handler_names(consumer, split.topic)):
+        of_topics = [split for split in splits if split.clone == clone]
+        _refuse_moved(consumer, of_topics)
+        _refuse_unchanged(consumer, clone, of_topics)
+
+
+def store_handlers(connection: Connection, consumer: Consumer, schema: str) -> None:
+    """Call once, after the consumer is registered. A consumer of queues cannot be cloned."""
+    if consumer.has_queues:
+        return
+    if is_clone(Pauses(consumer.name, schema).current(connection)):
+        return  # the next attempt must copy the handlers from before the split
+    handlers = {topic: _handler_names(consumer, topic) for topic in consumer.topics}
+    Splits(consumer.name, schema).store_handlers(connection, handlers)
+
+
+def _refuse_moved(consumer: Consumer, splits: list[Split]) -> None:
+    for split in splits:
+        if types := [type for type in _shared_types(consumer, split) if not _find(split.remaining, type)]:
             raise SettingsError(
                 f"consumer {consumer.name}: this release still handles {', '.join(map(repr, types))}, which moved to "
                 f"its clone {split.clone}, so both would apply each event. Deploy a release that ignores what has "
@@ -29,21 +51,27 @@ def check_moved_handlers(connection: Connection, consumer: Consumer, schema: str
             )
 
 
-def store_handlers(connection: Connection, consumer: Consumer, schema: str) -> None:
-    """Call once, after the consumer is registered. A consumer of queues cannot be cloned."""
-    if not consumer.has_queues:
-        handlers = {topic: _handler_names(consumer, topic) for topic in consumer.topics}
-        Splits(consumer.name, schema).store_handlers(connection, handlers)
+def _refuse_unchanged(consumer: Consumer, clone: str, splits: list[Split]) -> None:
+    is_unchanged = all(_handler_names(consumer, split.topic) == split.before for split in splits)
+    if is_unchanged and any(_shared_types(consumer, split) for split in splits):
+        raise SettingsError(
+            f"consumer {consumer.name}: this release has the same handlers as when it was cloned as {clone}, so both "
+            f"would apply each event. After a rename, run only {clone}. After a split, deploy a release that ignores "
+            f"what has moved, or rename a function whose effect has changed. If {clone} has never run, you can "
+            f"abandon it with: consumer forget {clone}"
+        )
 
 
-def _moved_types(split: Split, own: HandlerNames) -> list[str]:
-    moved = []
+def _shared_types(consumer: Consumer, split: Split) -> list[str]:
+    """Return the types that the clone handles, and for which the consumer still has its function from before."""
+    own = _handler_names(consumer, split.topic)
+    shared = []
     for type in sorted({*own, *split.of_clone}):
         name = _find(own, type)
         is_from_before = name is not None and name == _find(split.before, type)
-        if is_from_before and _find(split.of_clone, type) and not _find(split.remaining, type):
-            moved.append(type)
-    return moved
+        if is_from_before and _find(split.of_clone, type):
+            shared.append(type)
+    return shared
 
 
 def _find(names: HandlerNames, type: str) -> str | None:
@@ -51,6 +79,8 @@ def _find(names: HandlerNames, type: str) -> str | None:
 
 
 def _handler_names(consumer: Consumer, topic: str) -> HandlerNames:
+    if topic not in consumer.topics:
+        return {}
     table = consumer.handler_table
     types = {type for its_topic, type in (*table.entries, *table.ignored) if its_topic in (topic, None)}
     return {type: _name_of(table.find(topic, type)) for type in types}

@@ -262,6 +262,35 @@ def test_rollback_to_the_release_from_before_the_split_applies_nothing(site):
 
 
 @pytest.mark.long
+@pytest.mark.parametrize("has_clone_run", [False, True])
+def test_restart_of_the_unsplit_release_applies_nothing(site, has_clone_run):
+    site.clone()
+    moved = site.worker("new", "moves")
+    if has_clone_run:
+        site.finish(moved)
+    with pytest.raises(SettingsError, match="same handlers as when it was cloned as new"):
+        run_steps(site.worker("old", "stays", "moves"), 5)
+    site.finish(site.worker("old", "stays"), moved)
+
+
+@pytest.mark.long
+def test_rollback_of_a_rename_applies_nothing(site):
+    site.clone()
+    renamed = site.worker("new", "stays", "moves")
+    site.finish(renamed)
+    with pytest.raises(SettingsError, match="same handlers as when it was cloned as new"):
+        run_steps(site.worker("old", "stays", "moves"), 5)
+    site.finish(renamed)
+
+
+@pytest.mark.long
+def test_unsplit_release_runs_once_its_clone_is_forgotten(site):
+    site.clone()
+    assert Ledger("new").retention.deregister(site.db, 3600) == (1, None)
+    site.finish(site.worker("old", "stays", "moves"))
+
+
+@pytest.mark.long
 def test_refused_rollback_does_not_return_to_a_topic_that_the_consumer_has_left(site):
     site.clone()
     with closing(site.worker("old", topic="other")) as split:
@@ -291,24 +320,29 @@ def second(event, session): ...
 
 UNSPLIT = {"stays": first, "moves": first}
 SPLIT = {"stays": first, "moves": None}
+DIVIDED = {"stays": first, "moves": second}
+MOVED = "still handles 'moves',"
+UNCHANGED = "same handlers as when it was cloned"
 
 
 @pytest.mark.long
 @pytest.mark.parametrize(
-    ("before", "of_clone", "since", "starting", "is_refused"),
+    ("before", "of_clone", "since", "starting", "refusal"),
     [
-        pytest.param(UNSPLIT, {"moves": second}, SPLIT, UNSPLIT, True, id="rollback"),
-        pytest.param(UNSPLIT, None, SPLIT, UNSPLIT, True, id="the clone has yet to start"),
-        pytest.param(UNSPLIT, {"moves": first}, "other topic", UNSPLIT, True, id="split by topic"),
-        pytest.param({"*": first}, {"moves": first}, {"*": first, "moves": None}, {"*": first}, True, id="catch-all"),
-        pytest.param(UNSPLIT, {"*": first, "stays": None}, SPLIT, UNSPLIT, True, id="catch-all of the clone"),
-        pytest.param(UNSPLIT, UNSPLIT, UNSPLIT, UNSPLIT, False, id="both keep every type"),
-        pytest.param(UNSPLIT, UNSPLIT, SPLIT, SPLIT, False, id="both keep one type"),
-        pytest.param(UNSPLIT, {"moves": first}, SPLIT, {"moves": second}, False, id="another effect is added"),
-        pytest.param(UNSPLIT, {"moves": first}, {"stays": None}, SPLIT, False, id="rollback of another removal"),
+        pytest.param(UNSPLIT, {"moves": second}, SPLIT, UNSPLIT, MOVED, id="rollback"),
+        pytest.param(UNSPLIT, None, SPLIT, UNSPLIT, MOVED, id="the clone has yet to start"),
+        pytest.param(UNSPLIT, {"moves": first}, "other topic", UNSPLIT, MOVED, id="split by topic"),
+        pytest.param({"*": first}, {"moves": first}, {"*": first, "moves": None}, {"*": first}, MOVED, id="catch-all"),
+        pytest.param(UNSPLIT, {"*": first, "stays": None}, SPLIT, UNSPLIT, MOVED, id="catch-all of the clone"),
+        pytest.param(UNSPLIT, {"moves": first}, DIVIDED, UNSPLIT, UNCHANGED, id="rollback of a divided effect"),
+        pytest.param(UNSPLIT, UNSPLIT, DIVIDED, DIVIDED, None, id="both keep every type"),
+        pytest.param(UNSPLIT, {"*": None}, SPLIT, UNSPLIT, None, id="the split is undone"),
+        pytest.param(UNSPLIT, UNSPLIT, SPLIT, SPLIT, None, id="both keep one type"),
+        pytest.param(UNSPLIT, {"moves": first}, SPLIT, {"moves": second}, None, id="another effect is added"),
+        pytest.param(UNSPLIT, {"moves": first}, {"stays": None}, SPLIT, None, id="rollback of another removal"),
     ],
 )
-def test_only_a_moved_handler_is_refused(new_site, before, of_clone, since, starting, is_refused):
+def test_only_a_moved_handler_is_refused(new_site, before, of_clone, since, starting, refusal):
     site = new_site()
     settings = ConsumerSettings(**site.settings, lanes=LANES, block_seconds=0.001)
 
@@ -333,9 +367,10 @@ def test_only_a_moved_handler_is_refused(new_site, before, of_clone, since, star
     if of_clone:
         start("new", of_clone)
 
-    assert any(each.code == "handler-moved" for each in examine(release("old", starting), settings)) == is_refused
-    if is_refused:
-        with pytest.raises(SettingsError, match="still handles 'moves',"):
+    codes = [each.code for each in examine(release("old", starting), settings)]
+    assert ("handler-moved" in codes) == bool(refusal)
+    if refusal:
+        with pytest.raises(SettingsError, match=refusal):
             start("old", starting)
         Ledger("new").retention.deregister(site.db, 0)
     start("old", starting)
