@@ -61,7 +61,12 @@ NOT_COPIED: Final = {
 _COMMAND: Final = "consumer clone"
 _PAUSE_REASON: Final = "until the command has finished; repeat it if it was interrupted"
 #: The values of a clone's columns that are not copies.
-_ORIGIN: Final = {"cloned_from": "consumer", "cloned_at": "clock_timestamp()", "cloned_handlers": "handlers"}
+_ORIGIN: Final = {
+    "cloned_from": "consumer",
+    "cloned_at": "clock_timestamp()",
+    "cloned_handlers": "handlers",
+    "handlers": "NULL",
+}
 #: Makes a page follow the primary key. Without statistics for a consumer, each page could sort all its remaining rows.
 _BY_KEY: Final = """
     SET LOCAL enable_sort = off; SET LOCAL enable_seqscan = off; SET LOCAL enable_bitmapscan = off; SET LOCAL jit = off;
@@ -89,6 +94,11 @@ class Attempt:
 def is_clone(pause: Pause | None) -> bool:
     """Return whether a pause belongs to an unfinished clone."""
     return pause is not None and (pause.by or "").startswith(f"{_COMMAND} ")
+
+
+def is_being_cloned(consumer: str, pauses: Mapping[str, Pause]) -> bool:
+    """Return whether a consumer has an unfinished clone and is still paused, by the command or by an operator."""
+    return consumer in pauses and any(pause.by == f"{_COMMAND} {consumer} {new}" for new, pause in pauses.items())
 
 
 def unfinished_clone(consumer: str, pause: Pause | None) -> str | None:

@@ -23,6 +23,7 @@ class Split:
         before: The consumer's, when it was cloned.
         remaining: Those of its worker that started last.
         of_clone: Those of the clone's worker that started last, or else `before`.
+        has_clone_started: Whether a worker of the clone has stored its handlers.
     """
 
     clone: str
@@ -30,6 +31,7 @@ class Split:
     before: HandlerNames
     remaining: HandlerNames
     of_clone: HandlerNames
+    has_clone_started: bool
 
 
 class Splits(ConsumerQueries):
@@ -38,21 +40,27 @@ class Splits(ConsumerQueries):
     def all(self, connection: Connection) -> list[Split]:
         """Scans the table, which has a row for each consumer and topic."""
         statement = """
-            SELECT clone.consumer, clone.topic, clone.cloned_handlers, origin.handlers, clone.handlers
+            SELECT clone.consumer, clone.topic, clone.handlers IS NOT NULL,
+                clone.cloned_handlers, origin.handlers, coalesce(clone.handlers, clone.cloned_handlers)
             FROM {consumer_retention} AS clone
             LEFT JOIN {consumer_retention} AS origin
                 ON origin.consumer = clone.cloned_from AND origin.topic = clone.topic
             WHERE clone.cloned_from = %s ORDER BY 1, 2
         """
-        rows = self._run(connection, statement, (self.consumer,))
-        return [Split(clone, topic, *(json.loads(text or "{}") for text in texts)) for clone, topic, *texts in rows]
+        splits = []
+        for clone, topic, has_clone_started, *texts in self._run(connection, statement, (self.consumer,)):
+            before, remaining, of_clone = (json.loads(text or "{}") for text in texts)
+            splits.append(Split(clone, topic, before, remaining, of_clone, has_clone_started))
+        return splits
 
     def store_handlers(self, connection: Connection, handlers: Mapping[str, HandlerNames]) -> None:
         """Replace the consumer's handlers by topic, also in those that it has left. Locks its rows in topic order."""
         statement = """
-            UPDATE {consumer_retention} SET handlers = (%(handlers)s::text[])[array_position(%(topics)s::text[], topic)]
+            UPDATE {consumer_retention}
+            SET handlers = coalesce((%(handlers)s::text[])[array_position(%(topics)s::text[], topic)], %(none)s)
             WHERE consumer = %(consumer)s AND topic = ANY (ARRAY(
                 SELECT topic FROM {consumer_retention} WHERE consumer = %(consumer)s ORDER BY topic FOR UPDATE))
         """
         texts = [json.dumps(names) for names in handlers.values()]
-        self._run(connection, statement, {"consumer": self.consumer, "topics": list(handlers), "handlers": texts})
+        parameters = {"consumer": self.consumer, "topics": list(handlers), "handlers": texts, "none": json.dumps({})}
+        self._run(connection, statement, parameters)

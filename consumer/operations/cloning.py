@@ -176,9 +176,11 @@ class Clone:
 
     def _require_unused_name(self, streams: list[str]) -> None:
         if tables := self._queries.tables_of_new(self._connection):
+            advice = "It is no longer registered, so do not start it. Choose"
+            if "consumer_retention" in tables:
+                advice = "If it is a finished clone, nothing remains to be done. Otherwise choose"
             raise SettingsError(
-                f"consumer {self._new} already has state, in {', '.join(tables)}. "
-                "If it is a finished clone, nothing remains to be done. Otherwise choose a name that was never used"
+                f"consumer {self._new} already has state, in {', '.join(tables)}. {advice} a name that was never used"
             )
         for stream in streams:
             if self._transport.streams.has_group(self._new, stream):

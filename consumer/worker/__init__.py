@@ -9,7 +9,7 @@
 - `polling`: the one statement that tells whether to check for a pause, retries, dead letters or gaps.
 - `subscription`, `maintenance`: streams and consumer groups; ledger partitions and retention.
 - `schedule_names`: refuses a schedule whose function may have been renamed.
-- `moved_handlers`: refuses a release from before the consumer was split.
+- `moved_handlers`: refuses a release from before the consumer was split or renamed.
 - `outboxes`: finds the outboxes whose streams the subscription reads. `relay_watch` warns if no relay runs.
 - `copies`: fills and resyncs kept copies. `order_guard` checks the other handlers of recorded tables.
 - `shared_state`, `suspects`: identify the cause of a crash, and run the events that may have caused one in isolation.

@@ -4,7 +4,8 @@ Two consumers may handle one type with different effects. A worker is therefore 
 handled a type when the consumer was cloned, the clone handles that type, and one of these holds:
 
 * The consumer's worker that started last had no handler for the type, so the type has moved.
-* None of the worker's handlers has changed since the clone.
+* The worker has all the handlers from before the clone, so it predates the split.
+* The clone has started with all of them, as after a rename.
 
 An unfinished clone does not count. It cannot run, and its next attempt copies the consumer again.
 """
@@ -14,8 +15,8 @@ from __future__ import annotations
 from consumer.handlers import Consumer, Registered
 from consumer.handlers.table import CATCH_ALL
 from consumer.ledger import Connection
-from consumer.ledger.cloning import is_clone, unfinished_clone
-from consumer.ledger.pauses import Pauses
+from consumer.ledger.cloning import is_being_cloned, unfinished_clone
+from consumer.ledger.pauses import Pauses, list_pauses
 from consumer.ledger.splits import HandlerNames, Split, Splits
 from outbox.errors import SettingsError
 
@@ -28,14 +29,14 @@ def check_moved_handlers(connection: Connection, consumer: Consumer, schema: str
             continue
         of_topics = [split for split in splits if split.clone == clone]
         _refuse_moved(consumer, of_topics)
-        _refuse_unchanged(consumer, clone, of_topics)
+        _refuse_undivided(consumer, clone, of_topics)
 
 
 def store_handlers(connection: Connection, consumer: Consumer, schema: str) -> None:
     """Call once, after the consumer is registered. A consumer of queues cannot be cloned."""
     if consumer.has_queues:
         return
-    if is_clone(Pauses(consumer.name, schema).current(connection)):
+    if is_being_cloned(consumer.name, list_pauses(connection, schema)):
         return  # the next attempt must copy the handlers from before the split
     handlers = {topic: _handler_names(consumer, topic) for topic in consumer.topics}
     Splits(consumer.name, schema).store_handlers(connection, handlers)
@@ -51,15 +52,22 @@ def _refuse_moved(consumer: Consumer, splits: list[Split]) -> None:
             )
 
 
-def _refuse_unchanged(consumer: Consumer, clone: str, splits: list[Split]) -> None:
-    is_unchanged = all(_handler_names(consumer, split.topic) == split.before for split in splits)
-    if is_unchanged and any(_shared_types(consumer, split) for split in splits):
+def _refuse_undivided(consumer: Consumer, clone: str, splits: list[Split]) -> None:
+    worker_has_all = all(_has_all(_handler_names(consumer, split.topic), split.before) for split in splits)
+    clone_has_all = all(split.has_clone_started and _has_all(split.of_clone, split.before) for split in splits)
+    if (worker_has_all or clone_has_all) and any(_shared_types(consumer, split) for split in splits):
         raise SettingsError(
-            f"consumer {consumer.name}: this release has the same handlers as when it was cloned as {clone}, so both "
-            f"would apply each event. After a rename, run only {clone}. After a split, deploy a release that ignores "
-            f"what has moved, or rename a function whose effect has changed. If {clone} has never run, you can "
-            f"abandon it with: consumer forget {clone}"
+            f"consumer {consumer.name}: this release or its clone {clone} has every handler from before the clone, so "
+            f"both would apply each event. After a rename, run only {clone}. After a split, deploy releases in which "
+            "each consumer ignores the other's types. If a handler's effect has changed, rename its function"
         )
+
+
+def _has_all(names: HandlerNames, before: HandlerNames) -> bool:
+    """Return whether `names` has at most added to `before`. An exception to a catch-all handler is not an addition."""
+    if not before.items() <= names.items():
+        return False
+    return all(_find(before, type) in (None, name) for type, name in names.items())
 
 
 def _shared_types(consumer: Consumer, split: Split) -> list[str]:

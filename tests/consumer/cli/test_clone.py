@@ -35,6 +35,8 @@ from tests.support.relay_harness import TOPIC, drain, note
 from tests.support.waiting import run_steps
 
 LANES = {TOPIC: 2}
+MOVED = "still handles 'moves',"
+UNDIVIDED = "both would apply each event. After a rename"
 TABLES = {table.name: table for table in metadata("public").tables.values()}
 
 
@@ -114,7 +116,7 @@ class Site:
         found = {}
         for name, table in TABLES.items():
             omitted = ["consumer", "give_up_at", *(column.name for column in table.columns if column.identity)]
-            omitted += ["cloned_from", "cloned_at", "cloned_handlers"]
+            omitted += ["cloned_from", "cloned_at", "cloned_handlers", "handlers"]
             order = ", ".join(column.name for column in table.primary_key)
             query = f"SELECT to_jsonb(t) - %s::text[] FROM {name} t WHERE consumer = %s ORDER BY {order}"
             found[name] = self.db.execute(query, (omitted, consumer)).fetchall()
@@ -268,18 +270,19 @@ def test_restart_of_the_unsplit_release_applies_nothing(site, has_clone_run):
     moved = site.worker("new", "moves")
     if has_clone_run:
         site.finish(moved)
-    with pytest.raises(SettingsError, match="same handlers as when it was cloned as new"):
+    with pytest.raises(SettingsError, match=UNDIVIDED):
         run_steps(site.worker("old", "stays", "moves"), 5)
     site.finish(site.worker("old", "stays"), moved)
 
 
 @pytest.mark.long
-def test_rollback_of_a_rename_applies_nothing(site):
+@pytest.mark.parametrize("types", [("stays", "moves"), ("moves",)], ids=["last release", "earlier release"])
+def test_rollback_of_a_rename_applies_nothing(site, types):
     site.clone()
     renamed = site.worker("new", "stays", "moves")
     site.finish(renamed)
-    with pytest.raises(SettingsError, match="same handlers as when it was cloned as new"):
-        run_steps(site.worker("old", "stays", "moves"), 5)
+    with pytest.raises(SettingsError, match=UNDIVIDED):
+        run_steps(site.worker("old", *types), 5)
     site.finish(renamed)
 
 
@@ -287,7 +290,26 @@ def test_rollback_of_a_rename_applies_nothing(site):
 def test_unsplit_release_runs_once_its_clone_is_forgotten(site):
     site.clone()
     assert Ledger("new").retention.deregister(site.db, 3600) == (1, None)
-    site.finish(site.worker("old", "stays", "moves"))
+    worker = site.worker("old", "stays", "moves")
+    site.finish(worker)
+    worker.close()
+    with pytest.raises(SettingsError, match="already has state") as refusal:
+        site.clone()
+    assert "finished clone" not in str(refusal.value)
+
+
+@pytest.mark.long
+def test_split_worker_that_starts_too_early_on_a_paused_consumer_is_not_taken_for_the_previous_release(site):
+    set_paused(site.db, Operations("old"), paused=True)
+    site.begin(3).close()
+    with closing(site.worker("old", "stays")) as early:
+        run_steps(early, 5)
+    site.clone()
+    with closing(site.worker("old", "stays", "moves")) as unsplit, pytest.raises(SettingsError, match=UNDIVIDED):
+        run_steps(unsplit, 5)
+    for name in site.applied:
+        set_paused(site.db, Operations(name), paused=False)
+    site.finish(site.worker("old", "stays"), site.worker("new", "moves"))
 
 
 @pytest.mark.long
@@ -321,8 +343,7 @@ def second(event, session): ...
 UNSPLIT = {"stays": first, "moves": first}
 SPLIT = {"stays": first, "moves": None}
 DIVIDED = {"stays": first, "moves": second}
-MOVED = "still handles 'moves',"
-UNCHANGED = "same handlers as when it was cloned"
+HOTFIX = {**UNSPLIT, "added": second}
 
 
 @pytest.mark.long
@@ -334,10 +355,13 @@ UNCHANGED = "same handlers as when it was cloned"
         pytest.param(UNSPLIT, {"moves": first}, "other topic", UNSPLIT, MOVED, id="split by topic"),
         pytest.param({"*": first}, {"moves": first}, {"*": first, "moves": None}, {"*": first}, MOVED, id="catch-all"),
         pytest.param(UNSPLIT, {"*": first, "stays": None}, SPLIT, UNSPLIT, MOVED, id="catch-all of the clone"),
-        pytest.param(UNSPLIT, {"moves": first}, DIVIDED, UNSPLIT, UNCHANGED, id="rollback of a divided effect"),
-        pytest.param(UNSPLIT, UNSPLIT, DIVIDED, DIVIDED, None, id="both keep every type"),
+        pytest.param(UNSPLIT, {"moves": first}, DIVIDED, UNSPLIT, UNDIVIDED, id="rollback of a divided effect"),
+        pytest.param(UNSPLIT, None, None, HOTFIX, UNDIVIDED, id="the unsplit release gains a handler"),
+        pytest.param(UNSPLIT, UNSPLIT, None, SPLIT, UNDIVIDED, id="the clone has the unsplit release"),
+        pytest.param({"*": first}, None, None, {"*": first, "moves": None}, None, id="split of a catch-all"),
+        pytest.param(UNSPLIT, {"*": second}, DIVIDED, DIVIDED, None, id="both keep every type"),
         pytest.param(UNSPLIT, {"*": None}, SPLIT, UNSPLIT, None, id="the split is undone"),
-        pytest.param(UNSPLIT, UNSPLIT, SPLIT, SPLIT, None, id="both keep one type"),
+        pytest.param(UNSPLIT, {"stays": second, "moves": first}, SPLIT, SPLIT, None, id="both keep one type"),
         pytest.param(UNSPLIT, {"moves": first}, SPLIT, {"moves": second}, None, id="another effect is added"),
         pytest.param(UNSPLIT, {"moves": first}, {"stays": None}, SPLIT, None, id="rollback of another removal"),
     ],
@@ -363,7 +387,8 @@ def test_only_a_moved_handler_is_refused(new_site, before, of_clone, since, star
 
     start("old", before)
     site.clone()
-    start("old", since)
+    if since:
+        start("old", since)
     if of_clone:
         start("new", of_clone)
 
