@@ -36,10 +36,12 @@ def store_handlers(connection: Connection, consumer: Consumer, schema: str) -> N
     """Call once, after the consumer is registered. A consumer of queues cannot be cloned."""
     if consumer.has_queues:
         return
-    if is_being_cloned(consumer.name, list_pauses(connection, schema)):
+    splits = Splits(consumer.name, schema)
+    # Only a consumer that has a clone needs the privilege to read the pauses.
+    if splits.all(connection) and is_being_cloned(consumer.name, list_pauses(connection, schema)):
         return  # the next attempt must copy the handlers from before the split
     handlers = {topic: _handler_names(consumer, topic) for topic in consumer.topics}
-    Splits(consumer.name, schema).store_handlers(connection, handlers)
+    splits.store_handlers(connection, handlers)
 
 
 def _refuse_moved(consumer: Consumer, splits: list[Split]) -> None:
