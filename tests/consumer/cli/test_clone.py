@@ -287,6 +287,17 @@ def test_rollback_of_a_rename_applies_nothing(site, types):
 
 
 @pytest.mark.long
+def test_rollback_of_a_rename_is_refused_although_the_consumer_once_left_a_topic(site):
+    with closing(site.worker("old", topic="other")) as earlier:
+        run_steps(earlier, 1)
+    site.run_old()
+    site.clone()
+    run_steps(site.worker("new", "stays", "moves"), 1)
+    with pytest.raises(SettingsError, match=UNDIVIDED):
+        run_steps(site.worker("old", "moves"), 5)
+
+
+@pytest.mark.long
 def test_unsplit_release_runs_once_its_clone_is_forgotten(site):
     site.clone()
     assert Ledger("new").retention.deregister(site.db, 3600) == (1, None)
