@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Iterable
+from itertools import groupby
+from operator import attrgetter
 from typing import Final
 
 from consumer.ledger import LeasedRetry
@@ -12,6 +14,8 @@ from outbox.transport import Delivery, topic_of
 
 #: The source of the deliveries that are leased from PostgreSQL. No topic has this name.
 RETRIES: Final = ":retries"
+#: What determines a delivery's source.
+_ORIGIN: Final = attrgetter("__class__", "stream")
 
 
 def source_of(delivery: Delivery) -> str:
@@ -31,9 +35,11 @@ def leased(deliveries: Iterable[Delivery]) -> list[LeasedRetry]:
 
 
 def deliveries_by_source(deliveries: Iterable[Delivery]) -> dict[str, list[Delivery]]:
+    """Group deliveries. Each fetch of a backlog regroups the rest, so a run from one stream is classified once."""
     groups = defaultdict[str, list[Delivery]](list)
-    for delivery in deliveries:
-        groups[source_of(delivery)].append(delivery)
+    for _, consecutive in groupby(deliveries, _ORIGIN):
+        run = list(consecutive)
+        groups[source_of(run[0])] += run
     return groups
 
 

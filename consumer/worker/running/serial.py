@@ -13,7 +13,7 @@ from consumer.worker.batch_size import RELEASE_SECONDS
 from consumer.worker.deliveries import FETCHED, PREFETCHED, RUNNING
 from consumer.worker.polling import POLL_SECONDS
 from consumer.worker.running.base import Dispatcher
-from consumer.worker.sources import claimed, source_of
+from consumer.worker.sources import claimed, deliveries_by_source
 from consumer.worker.suspects import SUSPECT_AFTER
 from outbox import clock
 from outbox.transport import Delivery
@@ -100,7 +100,7 @@ class SerialDispatcher(Dispatcher):
         """Mark as many deliveries as fit in one fetch as running, and read the next ones meanwhile."""
         self._started = clock.monotonic()
         size = self._sizer.fetch_size(fetched)
-        self._turn_seconds = self._fetcher.turns.seconds_left(set(map(source_of, fetched[:size])))
+        self._turn_seconds = self._fetcher.turns.seconds_left(deliveries_by_source(fetched[:size]))
         self._renewal.start()
         self._sizer.begin()
         self._fetcher.prefetch(size, len(self._deliveries.of(FETCHED)) - size)
