@@ -52,13 +52,14 @@ from outbox.doctor.redis_checks import (
 )
 from outbox.doctor.role_checks import check_roles
 from outbox.doctor.search_path import search_path_finding
+from outbox.envelope import is_queue
 from outbox.errors import DatabaseUnavailable, SettingsError, StreamUnusable, TransportError
 from outbox.postgres import poolers
 from outbox.postgres.roles import merge_privileges
 from outbox.postgres.search_path import CURRENT_SCHEMA, has_schema
 from outbox.store import DatabaseFacts, read_only_transaction
 from outbox.text.formatting import format_duration, plain
-from outbox.transport import Router, StreamInfo
+from outbox.transport import Router, StreamInfo, queue_of
 from outbox.transport.naming import replay_stream_of
 from outbox.transport.reports import ConsumerStatus
 
@@ -398,11 +399,21 @@ def _streams(router: Router, consumer: Consumer, streams: Sequence[str]) -> Iter
             continue
         if found:
             present += 1
+        elif is_queue(stream) and (owners := router.lists.inspect(stream).groups):
+            yield _owned_queue(consumer.name, queue_of(stream), owners[0].name)
         else:
             do = "Start the consumer, which creates the group. The relay republishes any lost events."
             yield group_missing(consumer.name, stream, do)
     if present == len(streams):
         yield ok("groups", "the group exists in every stream")
+
+
+def _owned_queue(name: str, queue: str, owner: str) -> Finding:
+    return error(
+        "stream-unusable",
+        f"queue {queue} belongs to consumer {owner}, so consumer {name} cannot read it",
+        f"Give each consumer its own queue. If {owner} is decommissioned, run `outbox drop-group {owner}`.",
+    )
 
 
 def _relay(

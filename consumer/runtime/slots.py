@@ -8,8 +8,10 @@ from dataclasses import dataclass, field, replace
 
 from consumer.handlers import Consumer
 from consumer.worker.shared_state import CrashRecord, WorkerState, allocate_states, crash_records
+from outbox.envelope import is_queue
 from outbox.errors import SettingsError
 from outbox.telemetry.health import Heartbeat
+from outbox.transport import queue_of
 
 
 @dataclass(slots=True)
@@ -27,12 +29,25 @@ class ConsumerSlot:
 
 
 def check_distinct(consumers: Sequence[Consumer]) -> None:
-    """Raise SettingsError if two consumers have the same name, and so would divide its events between them."""
+    """Raise SettingsError if two consumers have the same name or queue.
+
+    With one name, they would divide its events between them. A queue belongs to the first consumer that opens it,
+    which would park the other's jobs.
+    """
     for name, count in Counter(consumer.name for consumer in consumers).items():
         if count > 1:
             raise SettingsError(
                 f"consumer {name!r} is listed {count} times: list each consumer once, and give each a different name"
             )
+    owners: dict[str, str] = {}
+    for consumer in consumers:
+        for topic in filter(is_queue, consumer.topics):
+            owner = owners.setdefault(topic, consumer.name)
+            if owner != consumer.name:
+                raise SettingsError(
+                    f"consumers {owner!r} and {consumer.name!r} both read queue {queue_of(topic)!r}, which can have "
+                    "only one consumer: give each its own queue, or register all the tasks on one of them"
+                )
 
 
 def allocate_slots(names: Sequence[str], supervisor: str = "") -> list[ConsumerSlot]:

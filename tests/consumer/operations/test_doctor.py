@@ -264,6 +264,19 @@ def test_groups_lanes_and_retention_are_checked_against_the_stream(harness: Rela
 
 
 @pytest.mark.long
+def test_queue_of_another_consumer_is_an_error(harness: RelayHarness) -> None:
+    def levels(name: str) -> dict[str, str]:
+        findings = examine(Consumer(name, queues=["mail"]), settings(harness))
+        return {each.code: each.level for each in findings if each.code.startswith(("group", "stream"))}
+
+    assert levels("mailer") == {"group-missing": "warning"}
+    with doctor.open_transport(settings(harness)) as router:
+        router.lists.open("mailer", ["queue/mail"])
+    assert levels("mailer") == {"groups": "ok"}
+    assert levels("billing") == {"stream-unusable": "error"}
+
+
+@pytest.mark.long
 def test_lane_count_is_checked_when_the_first_lane_is_empty(harness: RelayHarness) -> None:
     harness.write(1, key="A")
     drain(harness.relay(lanes={TOPIC: 3}))

@@ -66,6 +66,14 @@ def test_same_name_twice_is_refused() -> None:
         check_distinct([*CONSUMERS, Consumer("wallet", topics=["c"])])
 
 
+def test_two_consumers_of_one_queue_are_refused() -> None:
+    mailer = Consumer("mailer", queues=["default", "mail"])
+    check_distinct([mailer, Consumer("billing", queues=["billing"])])
+    check_distinct([mailer, Consumer("first", topics=["default"]), Consumer("second", topics=["default"])])
+    with pytest.raises(SettingsError, match="'mailer' and 'billing'.*'default'"):
+        check_distinct([mailer, Consumer("billing", queues=["billing", "default"])])
+
+
 def test_loop_names_include_the_consumer_only_if_there_are_several() -> None:
     assert list(heartbeats(allocate_slots(["wallet"]) + allocate_slots(["wallet"]))) == ["worker-0", "worker-1"]
     assert list(heartbeats(allocate_slots(["wallet", "mailer"]))) == ["wallet/worker-0", "mailer/worker-0"]
