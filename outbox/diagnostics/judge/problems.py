@@ -18,7 +18,7 @@ from outbox.diagnostics.judge.consumer_problems import consumer_problems
 from outbox.diagnostics.judge.failures import database_note, describe, failure_noun, report_age, total
 from outbox.diagnostics.judge.losses import loss_problems
 from outbox.diagnostics.judge.schedules import schedule_problems
-from outbox.diagnostics.judge.states import RESTART_SECONDS, Delay, consumer_states, delays, stuck_events
+from outbox.diagnostics.judge.states import RESTART_SECONDS, Backlog, Delay, consumer_states, delays, stuck_events
 from outbox.diagnostics.judge.stream_problems import stream_problems
 from outbox.diagnostics.judge.tables import table_problems
 from outbox.diagnostics.judge.verdicts import (
@@ -59,6 +59,8 @@ BY_HARM: Final = (
 )
 _START_REMEDY: Final = "Start it, or check that it can reach its database."
 _STALL_REMEDY: Final = "Check its log and /livez for a hanging handler or an unavailable database."
+#: How long a call may run beside a backlog of that age before it counts as hanging, unless its timeout is longer.
+_HANGING_SECONDS: Final = 3600
 
 
 def problems(found: Overview, thresholds: Thresholds = DEFAULT_THRESHOLDS) -> list[Finding]:
@@ -254,11 +256,11 @@ def _backlogs(found: Overview, thresholds: Thresholds) -> Iterator[Finding]:
     remedies = _GroupRemedies(found.status, thresholds)
     for delay in delays(found.status, thresholds):
         name = delay.backlog.consumer
-        problem = _delay_problem(found, delay, remedies)
+        problem = _delay_problem(found, delay, remedies, thresholds)
         yield problem.about(name or None, [topic_of(delay.backlog.stream)])
 
 
-def _delay_problem(found: Overview, delay: Delay, remedies: _GroupRemedies) -> Finding:
+def _delay_problem(found: Overview, delay: Delay, remedies: _GroupRemedies, thresholds: Thresholds) -> Finding:
     backlog = delay.backlog
     name, stream, idle, queue = backlog.consumer, backlog.stream, backlog.idle_seconds, is_queue(backlog.stream)
     what = (
@@ -269,8 +271,7 @@ def _delay_problem(found: Overview, delay: Delay, remedies: _GroupRemedies) -> F
         do = suggest_topic(stream, _subscribed_topics(found)) + _unowned_remedy(stream)
         return error("consumer-absent", f"no consumer is running: {what}", do)
     if delay.cause == "behind":
-        do = "Check the consumer's log, and add processes if needed."
-        return warning("group-behind", f"consumer {name} is behind: {what}", do)
+        return _behind_problem(found, backlog, what, thresholds)
     if delay.cause == "stalled":
         return error("consumer-stalled", f"consumer {name} is stalled: {what}", _STALL_REMEDY)
     do = remedies.remedy(name, stream, _START_REMEDY)
@@ -278,6 +279,24 @@ def _delay_problem(found: Overview, delay: Delay, remedies: _GroupRemedies) -> F
         return error("consumer-absent", f"consumer {name} no longer reads {_source(stream)}: {what}", do)
     seen = "is not running" if idle is None else f"was last seen {format_duration(idle)} ago"
     return error("consumer-absent", f"consumer {name} {seen}: {what}", do)
+
+
+def _behind_problem(found: Overview, backlog: Backlog, what: str, thresholds: Thresholds) -> Finding:
+    """A worker reports and renews its claims while a call hangs, so only the call's duration shows the stall."""
+    name = backlog.consumer
+    allowed = max(_HANGING_SECONDS, thresholds.max_age_seconds)
+    workers = [each for each in found.facts.redis.reports.workers if each.consumer == name]
+    for worker in workers:
+        for call in worker.calls:
+            if backlog.seconds > allowed and call.seconds > max(allowed, call.timeout_seconds or 0):
+                running = f"{call.type} {call.id} has been running for {format_duration(call.seconds)}"
+                do = (
+                    f"Set timeout_seconds to the longest time that {call.type} may take. "
+                    f"If the call hangs, restart the worker {worker.process}, and the call runs again."
+                )
+                return error("consumer-stalled", f"consumer {name} is stalled: {what}; {running}", do)
+    do = "Check the consumer's log, and add processes if needed."
+    return warning("group-behind", f"consumer {name} is behind: {what}", do)
 
 
 def _groups(found: Overview, thresholds: Thresholds) -> Iterator[Finding]:

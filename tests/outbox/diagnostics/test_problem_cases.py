@@ -1,6 +1,7 @@
 """The problems that follow from a site's facts, at the default thresholds of 60 seconds and 10 failing events."""
 
 import re
+import uuid
 from dataclasses import replace
 
 import pytest
@@ -18,7 +19,7 @@ from outbox.transport.copies import Comparison, Differences, Progress
 from outbox.transport.losses import LossRecord
 from outbox.transport.readers import readers_by_topic
 from outbox.transport.reports import LOST, LOST_APPLIED, AbsentOutbox, BlockingRun, ReuseSummary, ScheduleSummary
-from outbox.transport.workers import WorkerReport
+from outbox.transport.workers import RunningCall, WorkerReport
 from tests.outbox.diagnostics.sites import (
     NAME,
     NOW,
@@ -144,6 +145,19 @@ def namesakes(database, topic):
     services = [("first", TOPIC), (database, topic)]
     workers = [WorkerReport(NAME, "w", "p", [topic], 1, 1.0, 0, [], database=database) for database, topic in services]
     return producer(reports=ReportFacts({NAME: report()}, workers), published=CLICKS)
+
+
+def calling(seconds, timeout=None, consumer=NAME, topic=QUEUE):
+    """Return the reports of a site in which a call of this consumer has been running for `seconds`."""
+    call = RunningCall(topic, "send", uuid.UUID(int=1), 1, seconds, timeout)
+    return ReportFacts(
+        {NAME: report(topics=[topic])}, [WorkerReport(consumer, "w", "web-7", [topic], 1, DAY, 1, [call])]
+    )
+
+
+def behind_a_call(waited, seconds, **call):
+    """Return a queue whose ready job has `waited` that long, while a call has been running for `seconds`."""
+    return queue(ready=1, running=1, oldest=waited, reports=calling(seconds, **call))
 
 
 def acknowledged_recently():
@@ -405,6 +419,13 @@ CASES = {
             ),
             None,
         ),
+        "behind a call, for over an hour": (behind_a_call(3601, 3601), "error"),
+        "behind a call, for an hour": (behind_a_call(3600, DAY), None, {"group-behind": "warning"}),
+        "behind a call of an hour": (behind_a_call(DAY, 3600), None, {"group-behind": "warning"}),
+        "behind a call within its timeout": (behind_a_call(DAY, DAY, timeout=DAY), None, {"group-behind": "warning"}),
+        "beside another consumer's call": (behind_a_call(DAY, DAY, consumer="pdf"), None, {"group-behind": "warning"}),
+        "a long call without a backlog": (queue(running=1, reports=calling(DAY)), None),
+        "an event hangs, while others progress": (producer(age=3601, reports=calling(3601, topic=TOPIC)), "error"),
         "polls without a report": (producer(age=61, workers=None, reports=reports()), "error"),
         "reported 60 s ago": (producer(age=61, consumer={"reported_seconds": 60}), None, {"group-behind": "warning"}),
     },
@@ -624,6 +645,11 @@ def test_thresholds_can_be_changed():
     ]
 
 
+def test_max_age_can_allow_a_call_more_than_an_hour():
+    [problem] = judge(behind_a_call(DAY, 7200), max_age_seconds=7200)
+    assert problem.code == "group-behind"
+
+
 def test_causes_come_first_and_a_warning_can_rank_below_its_error():
     facts = producer(outbox=unsealed(11, **FULL), consumer={"failures": failures("dead"), "gaps": gaps("expired")})
     assert [each.code for each in judge(facts)] == ["consumer-gap", "stream-paused", "dead-letters", "backlog-old"]
@@ -641,6 +667,7 @@ WORDING = {
     "left topic": (producer(age=61, idle=61, consumer=LEFT, published=CLICKS), "no longer reads topic orders"),
     "foreign backlog": (subscriber(age=11, workers=0), "with the producer's database"),
     "misspelt by the producer": (misspelt_by_the_producer(), "Did you mean orders?"),
+    "hanging call": (behind_a_call(DAY, DAY), "restart the worker web-7"),
     "full, stopped": (producer(age=1, workers=0, outbox=FULL), "consumer store is not running"),
     "full, behind": (producer(age=1, outbox=FULL), "consumer store is behind"),
     "full, left": (producer(age=1, consumer=LEFT, published=CLICKS, outbox=FULL), "no longer reads it"),
