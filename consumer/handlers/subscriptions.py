@@ -69,12 +69,21 @@ def check_subscriptions(consumer: Definition) -> None:
             "EventType. Import the modules that define its handlers, or pass topics=[…] or queues=[…]"
         )
     if consumer.handler_table.ignores_others:
+        _check_has_handler(consumer)
         _check_no_pattern(consumer)
     if types := consumer.handler_table.types_with_unknown_sequence():
         raise SettingsError(
             f'consumer {consumer.name}: ignore("*") must count the versions that it skips in a topic with Order.NEXT, '
             f"but {', '.join(map(repr, types))} could belong to any of its topics. Register each with an EventType, or "
             'write ignore("*", order=Order.NEXT) if the versions of every topic are consecutive'
+        )
+
+
+def _check_has_handler(consumer: Definition) -> None:
+    if not consumer.handler_table.entries:
+        raise SettingsError(
+            f'consumer {consumer.name}: has no handlers, so ignore("*") would skip every event. Import the modules '
+            "that define its handlers. If it is meant to skip everything, name each type to ignore"
         )
 
 

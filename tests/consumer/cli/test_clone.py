@@ -78,6 +78,7 @@ class Site:
             elif topic == TOPIC:
                 consumer.ignore(type)
         if topic != TOPIC:
+            consumer.on("unrelated")(lambda event: None)
             consumer.ignore("*")
         if self.compensated is not None:
             consumer.on_dead(lambda event, failure: self.compensated.append((name, event.type)))
@@ -371,7 +372,7 @@ HOTFIX = {**UNSPLIT, "added": second}
         pytest.param(UNSPLIT, UNSPLIT, None, SPLIT, UNDIVIDED, id="the clone has the unsplit release"),
         pytest.param({"*": first}, None, None, {"*": first, "moves": None}, None, id="split of a catch-all"),
         pytest.param(UNSPLIT, {"*": second}, DIVIDED, DIVIDED, None, id="both keep every type"),
-        pytest.param(UNSPLIT, {"*": None}, SPLIT, UNSPLIT, None, id="the split is undone"),
+        pytest.param(UNSPLIT, dict.fromkeys(UNSPLIT), SPLIT, UNSPLIT, None, id="the split is undone"),
         pytest.param(UNSPLIT, {"stays": second, "moves": first}, SPLIT, SPLIT, None, id="both keep one type"),
         pytest.param(UNSPLIT, {"moves": first}, SPLIT, {"moves": second}, None, id="another effect is added"),
         pytest.param(UNSPLIT, {"moves": first}, {"stays": None}, SPLIT, None, id="rollback of another removal"),

@@ -91,6 +91,7 @@ def test_sequence_of_a_string_needs_a_known_topic():
 
 def test_stated_order_counts_steps_without_a_handler_of_the_sequence():
     app = Consumer("bank", topics=["bank"])
+    app.on("unnumbered")(handle)
     app.ignore("*", order=Order.NEXT)
     assert outcomes(app, event("b", 1), event("b", 3), event("b")) == ["ignored", "parked", "ignored"]
 
@@ -214,6 +215,21 @@ def test_is_refused_beside_a_handler_that_looks_like_a_pattern():
     app = consumer(handled=EventType("bank", "order.*", int))
     app.ignore("*.paid")
     assert outcomes(app, event("order.*"), event("order.paid")) == ["applied", "ignored"]
+
+
+def test_is_refused_until_a_handler_is_registered():
+    app = Consumer("bank", topics=["bank"])
+    app.ignore("*")
+    with pytest.raises(SettingsError, match="has no handlers"):
+        Rehearsal(app)
+    app.on(A)(handle)
+    assert outcomes(app, event("a"), event("b")) == ["applied", "ignored"]
+
+
+def test_a_consumer_without_handlers_can_ignore_named_types():
+    app = Consumer("bank", topics=["bank"])
+    app.ignore("a")
+    assert outcomes(app, event("a")) == ["ignored"]
 
 
 def test_is_refused_for_queues():
