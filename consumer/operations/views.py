@@ -6,13 +6,14 @@ Untrusted text is escaped, and payloads are shown only on request.
 from __future__ import annotations
 
 import base64
+import dataclasses
 import json
 import shlex
 import unicodedata
+import uuid
 from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
-from dataclasses import asdict
 from datetime import UTC, datetime
 from typing import Any
 
@@ -73,6 +74,7 @@ def format_time(instant: datetime) -> str:
 
 #: Length of an error message in text lists.
 _LISTED_ERROR_CHARACTERS = 200
+_FAILURE_FIELDS = [field.name for field in dataclasses.fields(FailedMessage)]
 
 
 def failure_line(item: FailedMessage) -> str:
@@ -121,20 +123,21 @@ def _error_summary(item: FailedMessage) -> str:
 
 def failure_record(item: FailedMessage, *, traceback: bool = False) -> dict[str, Any]:
     """Return a dead letter or waiting event for JSON. Lists omit the `traceback`."""
-    found = {
-        name: value.astimezone(UTC).isoformat()
-        if isinstance(value, datetime)
-        else str(value)
-        if name == "event_id" and value
-        else value
-        for name, value in asdict(item).items()
-    }
+    found = {name: _json_value(getattr(item, name)) for name in _FAILURE_FIELDS}  # `asdict` would copy each value
     is_waiting = item.next_attempt_at or item.reason in (KEY_BLOCKED, NO_ORDER)
     for name in ("cut", "context") if is_waiting else ("next_attempt_at", "give_up_at"):
         del found[name]
     if not traceback:
         del found["traceback"]
     return found | {"causes": item.causes or [], "outbox": outbox_of(item.stream)}
+
+
+def _json_value(value: object) -> object:
+    if isinstance(value, datetime):
+        return value.astimezone(UTC).isoformat()
+    if isinstance(value, uuid.UUID):
+        return str(value)
+    return value
 
 
 def _error_lines(item: FailedMessage) -> Iterator[str]:
