@@ -82,7 +82,7 @@ def cancel_batch(
         with suppress(TransportError):  # the results then have no previous status
             transactional = transport.reports.is_transactional(operations.consumer)
             if transactional and len(ids) > 1:
-                claimed = _claimed(transport, [queue], ids)
+                claimed = transport.bulk.running(queue, ids)
     cancellation = Cancellation(connection, operations, transport, [queue], transactional=transactional)
     results = dict.fromkeys(ids, Cancelled("running"))
     for job_id, result in cancellation.run([each for each in ids if each not in claimed]).items():
@@ -143,7 +143,9 @@ class Cancellation:
         if self.transactional:
             return set()
         self.operations.actions.begin_cancellation(self.connection)
-        started = _claimed(self.transport, self.queues, ids)
+        started = set[uuid.UUID]()
+        for queue in self.queues:
+            started |= self.transport.bulk.running(queue, ids)
         for worker in self.transport.workers.read():  # a job keeps running when Redis loses its claim
             if worker.consumer == self.operations.consumer and not worker.is_overdue:
                 started.update(call.id for call in worker.calls if call.id in ids)
@@ -168,11 +170,6 @@ class Cancellation:
             )
             return outcomes
         return previous
-
-
-def _claimed(transport: ListTransport, queues: Sequence[str], ids: Sequence[uuid.UUID]) -> set[uuid.UUID]:
-    states = [state for queue in queues for state in transport.bulk.states(queue, list(map(str, ids)))]
-    return {state.id for state in states if state.status == "running"}
 
 
 def predict_cancellation(job: JobDetails, consumer: str) -> Cancelled:

@@ -73,6 +73,14 @@ class BulkJobs:
                     states[decode_text(each[0])] = parse_job_state(self._qualify(stream), *each)
         return [states[job_id] for job_id in ids if job_id in states]
 
+    def running(self, queue: str, ids: Sequence[uuid.UUID]) -> set[uuid.UUID]:
+        """Return the jobs among up to 500 `ids` that a worker has claimed."""
+        running = set[uuid.UUID]()
+        for stream in self.streams(queue):
+            reply = self._scripts.on_queue(stream, INSPECT, "running", *map(str, ids))
+            running.update(uuid.UUID(text.decode()) for text in reply)
+        return running
+
     def cancel(self, queue: str, ids: Sequence[uuid.UUID]) -> dict[uuid.UUID, str]:
         """Apply `ListTransport.cancel` to up to 500 jobs, and return the previous status of those that are known."""
         previous: dict[uuid.UUID, str] = {}

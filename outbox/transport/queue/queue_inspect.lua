@@ -1,7 +1,7 @@
 -- Inspect a queue. Read-only.
 --
 -- KEYS     see queue.lua, which is prepended
--- ARGV[1]  'state', 'after', 'job', 'jobs', 'summaries' or 'types'
+-- ARGV[1]  'state', 'after', 'job', 'jobs', 'summaries', 'running' or 'types'
 --
 -- 'state'  ARGV[2] 'ended' also counts finished jobs, which reads thousands of keys. Returns {outstanding, missing,
 --          marker, group, running, ID with the earliest claim expiry, lowest outstanding batch after `stored`,
@@ -12,6 +12,7 @@
 -- 'job'    ARGV[2] ID. Returns {id, deadline or '', flat field list}, or {} for an unknown job.
 -- 'jobs'   ARGV[2] status, ARGV[3] limit, ARGV[4] offset. Returns a list in the format of 'job'.
 -- 'summaries'  ARGV[2…] IDs. Like 'jobs', without the fields that may be large.
+-- 'running'  ARGV[2…] IDs. Returns those of the jobs that are running.
 -- 'types'  ARGV[2] status, ARGV[3] priority of ready jobs, ARGV[4] offset from the tail, ARGV[5] limit, ARGV[6] latest
 --          enqueue time, ARGV[7] latest promotion (each '' for any). The offset and limit apply only to ready
 --          and delayed jobs. Returns {1 if there may be more, IDs, their types}, as JSON arrays ({} if empty), which
@@ -55,6 +56,12 @@ elseif ARGV[1] == 'summaries' then
       if values[field] then fields[#fields + 1], fields[#fields + 2] = name, values[field] end
     end
     if values[1] then found[#found + 1] = {ARGV[at], '', fields} end
+  end
+  return found
+elseif ARGV[1] == 'running' then
+  local found = {}
+  for at = 2, #ARGV do
+    if job_fields(ARGV[at], ':status')[1] == 'running' then found[#found + 1] = ARGV[at] end
   end
   return found
 elseif ARGV[1] == 'after' then

@@ -127,7 +127,7 @@ def test_nothing_is_cancelled_if_the_claims_cannot_be_read(harness, monkeypatch)
         raise TransportUnavailable("Redis: no reply", "TimeoutError")
 
     (job,) = harness.jobs(1)
-    monkeypatch.setattr(BulkJobs, "states", lose_the_reply)
+    monkeypatch.setattr(BulkJobs, "running", lose_the_reply)
     with pytest.raises(TransportUnavailable):
         cancel_job(Consumer("mailer", queues=["mail"]), job.id)
     assert harness.outcomes() == {}
