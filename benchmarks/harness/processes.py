@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import re
 import time
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
@@ -56,3 +57,9 @@ def memory_bytes(pid: int, without: Sequence[int] = ()) -> int:
             _, resident, shared, *_ = Path(f"/proc/{member}/statm").read_text().split()
             pages += int(resident) - int(shared)
     return pages * os.sysconf("SC_PAGE_SIZE")
+
+
+def peak_memory_bytes(pid: int) -> int:
+    """Return the highest resident memory that a child process has had so far, or 0 if it has exited."""
+    found = re.search(r"VmHWM:\s+(\d+)", Path(f"/proc/{pid}/status").read_text())
+    return 1024 * int(found[1]) if found else 0

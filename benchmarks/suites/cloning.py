@@ -9,7 +9,6 @@ weekly ones, and another consumer has as many. The topic has had no events, so t
 from __future__ import annotations
 
 import os
-import re
 import subprocess
 import sys
 import time
@@ -20,6 +19,7 @@ from urllib.parse import urlsplit
 import psycopg
 from psycopg import sql
 
+from benchmarks.harness.processes import peak_memory_bytes
 from consumer import Consumer
 from consumer.settings import ConsumerSettings
 from consumer.worker import Worker
@@ -56,7 +56,7 @@ def measure(database_url: str, redis_url: str, rows: int) -> tuple[float, float,
             peak_mib = 0.0
             while process.poll() is None:
                 server_seconds = max(server_seconds, _server_seconds(connection))
-                peak_mib = max(peak_mib, _peak_mib(process.pid))
+                peak_mib = max(peak_mib, peak_memory_bytes(process.pid) / 2**20)
                 time.sleep(0.05)
         seconds = time.monotonic() - begun_at
         [(copied,)] = connection.execute("SELECT count(*) FROM processed_messages WHERE consumer = 'new'")
@@ -74,11 +74,6 @@ def _server_seconds(connection: psycopg.Connection[tuple[int]]) -> float:
             user, system = Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[11:13]
             return (int(user) + int(system)) / os.sysconf("SC_CLK_TCK")
     return 0.0
-
-
-def _peak_mib(pid: int) -> float:
-    found = re.search(r"VmHWM:\s+(\d+)", Path(f"/proc/{pid}/status").read_text())
-    return int(found[1]) / 1024 if found else 0.0
 
 
 def main() -> None:

@@ -20,6 +20,7 @@ from benchmarks.suites import (
     flushes,
     growth,
     idle,
+    interfaces,
     jobs,
     outboxes,
     relay,
@@ -159,6 +160,14 @@ def test_delayed_does_each_work_without_and_with_waiting_events(bench):
     rates = delayed.measure(bench, rounds=1)
     assert {"backlog", "due at once"} < rates.keys()
     assert all(without > 0 and waiting > 0 for [without], [waiting] in rates.values())
+
+
+@pytest.mark.timeout(300)
+def test_interfaces_times_each_operation():
+    costs = interfaces.measure(interfaces.SMALL)
+    _, _, *rows = interfaces.table(costs, costs)
+    assert len(rows) > len(interfaces.COMMANDS + interfaces.CHANGING_COMMANDS + interfaces.PAGES)
+    assert all(costs[command].memory_bytes for command in interfaces.COMMANDS)
 
 
 def test_bulk_memory_measures_the_peak_at_two_sizes(bench: Bench) -> None:
