@@ -206,8 +206,15 @@ def first(results: dict[str, Any]) -> Iterator[str]:
     rows.extend(_steady_headlines(suites["steady"]["sides"]))
     yield from _format(rows)
     environments = [suites[suite].get("environment", results) for suite in _HEADLINE_SUITES]
-    versions = sorted({environment["versions"]["outbox-consumer"] for environment in environments})
-    yield f"\nFigures are medians, measured with outbox-consumer {' and '.join(versions)}."
+    builds = sorted({_build(environment["versions"]) for environment in environments})
+    yield f"\nFigures are medians, measured with {' and '.join(builds)}."
+
+
+def _build(versions: dict[str, str]) -> str:
+    """Prefer the commit, because an unreleased one still has the previous release's version."""
+    if commit := versions.get("commit"):
+        return f"commit {commit}"
+    return f"outbox-consumer {versions['outbox-consumer']}"
 
 
 def _producer_headline(variants: list[dict[str, Any]]) -> list[str]:
