@@ -148,9 +148,9 @@ def test_headline_ratio_is_to_the_best_peer_and_below_one_where_we_are_behind() 
             Measurement(f"{group}: absent", "peer", note="cannot be installed"),
         ]
     suites = {name: {"sides": summary([rows])} for name, rows in (backlogs | {"writer": producers}).items()}
-    suites["steady"] = steady_suite() | {"environment": {"versions": {"outbox-consumer": "2.0"}}}
+    suites["steady"] = steady_suite() | {"environment": {"versions": {"outbox-consumer": "2.0", "commit": "abc"}}}
     lines = "\n".join(manual.first({"suites": suites, "versions": {"outbox-consumer": "1.0"}})).splitlines()
     assert lines[2].endswith("| 1.25 ms | django-reliable-outbox | 2.50 ms | 2.00 (2.00 to 2.00) |")
     assert "| Tasks | 1,200/s | fast | 1,500/s | 0.80 (0.80 to 0.80) |" in lines
     assert "| Latency, 20 events/s | 8.0 ms | django-reliable-outbox | 16.0 ms | 2.00 (2.00 to 2.00) |" in lines
-    assert lines[-1].endswith("outbox-consumer 1.0 and 2.0.")
+    assert lines[-1].endswith("with commit abc and outbox-consumer 1.0.")
