@@ -70,7 +70,7 @@ failures: $(DEMO_READY)  ## compare a naive implementation with this one in clas
 audit: $(READY)  ## check dependencies for known vulnerabilities at osv.dev
 	@$(BIN)/python .ci/audit.py
 
-matrix: $(READY)  ## test each supported version of PostgreSQL, Redis, Python and the dependencies (up to an hour)
+matrix: $(READY)  ## test each supported version of PostgreSQL, Redis, Python and the dependencies (30 minutes)
 	@$(BIN)/python -m tests.proof.matrix $(ARGS)
 
 ##@ Documentation

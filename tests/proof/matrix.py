@@ -1,14 +1,15 @@
 """Run a subset of the tests and a short soak on each supported version: ``make matrix``.
 
-Each cell changes one aspect of the baseline (newest PostgreSQL, newest Valkey, this environment's packages):
+Five cells cover these aspects together, so that each value occurs at least once:
 
 * PostgreSQL 14 to 18;
-* Redis 7, Redis 8 and Valkey 9, each standalone, with Sentinel and as a cluster;
+* Redis 7, Redis 8 and Valkey 9;
 * Python 3.11 to 3.14;
-* the oldest packages that pyproject.toml allows, SQLAlchemy 2.0 and 2.1, RESP2 and RESP3, no hiredis.
+* the oldest packages that pyproject.toml allows, and SQLAlchemy 2.0 and 2.1;
+* RESP2 and RESP3, each with and without hiredis, because redis-py has a parser for each of the four.
 
-Two cells combine changes: all the oldest versions, which tend to be deployed together, and RESP3 without hiredis, which
-uses a separate redis-py parser. The last cells check that commands reject unsupported versions with an explanation.
+The first has all the oldest versions, which tend to be deployed together. Further cells run each Redis server with
+Sentinel and as a cluster. The last cells check that commands reject unsupported versions with an explanation.
 
 Missing servers and interpreters are installed from conda-forge with micromamba. Without it, those cells are reported as
 skipped. Results are cached in build/matrix, and passing cells are rerun only after the product changes.
@@ -144,24 +145,46 @@ def lowest() -> tuple[str, ...]:
 def cells() -> list[Cell]:
     """Return all cells, most relevant first."""
     return [
-        *(Cell(f"PostgreSQL {version}", postgres=version) for version in (14, 15, 16, 17, 18)),
-        *(
-            Cell(f"Python {version}", python=version, more_tests=PYTHON_TESTS)
-            for version in ("3.11", "3.12", "3.13", "3.14")
+        Cell(
+            "PostgreSQL 14, Redis 7, Python 3.11, oldest packages",
+            postgres=14,
+            redis="redis7",
+            python="3.11",
+            packages=lowest(),
+            more_tests=FEATURE_TESTS,
         ),
-        Cell("oldest packages", packages=lowest()),
-        Cell("SQLAlchemy 2.0", packages=("sqlalchemy<2.1",)),
-        Cell("SQLAlchemy 2.1", packages=("sqlalchemy>=2.1,<2.2",)),
-        Cell("RESP2", url="?protocol=2"),
-        Cell("RESP3", url="?protocol=3"),
-        Cell("no hiredis", hiredis=False),
-        Cell("RESP3, no hiredis", hiredis=False, url="?protocol=3"),
+        Cell(
+            "PostgreSQL 15, Redis 8, Python 3.12, SQLAlchemy 2.0, RESP2",
+            postgres=15,
+            redis="redis8",
+            python="3.12",
+            packages=("sqlalchemy<2.1",),
+            url="?protocol=2",
+            more_tests=PYTHON_TESTS,
+        ),
+        Cell(
+            "PostgreSQL 16, Redis 7, Python 3.13, RESP3, no hiredis",
+            postgres=16,
+            redis="redis7",
+            python="3.13",
+            hiredis=False,
+            url="?protocol=3",
+            more_tests=PYTHON_TESTS,
+        ),
+        Cell(
+            "PostgreSQL 17, Valkey 9, Python 3.14, RESP2, no hiredis",
+            postgres=17,
+            python="3.14",
+            hiredis=False,
+            url="?protocol=2",
+            more_tests=PYTHON_TESTS,
+        ),
+        Cell("PostgreSQL 18, Valkey 9, SQLAlchemy 2.1, RESP3", packages=("sqlalchemy>=2.1,<2.2",), url="?protocol=3"),
         *(
-            Cell(f"{name}{also}", redis=redis, kind=kind)
+            Cell(f"{name}, {topology}", redis=redis, kind=topology.lower())
             for redis, name in (("redis7", "Redis 7"), ("redis8", "Redis 8"), ("valkey9", "Valkey 9"))
-            for kind, also in (("single", ""), ("sentinel", ", Sentinel"), ("cluster", ", cluster"))
+            for topology in ("Sentinel", "cluster")
         ),
-        Cell("all oldest versions", 14, "redis7", python="3.11", packages=lowest(), more_tests=FEATURE_TESTS),
         Cell("PostgreSQL 13", postgres=13, refused=True),
         Cell("Redis 6", redis="redis6", refused=True),
     ]
@@ -378,7 +401,7 @@ def main() -> int:
 
     stopped = threading.Event()
     signal.signal(signal.SIGINT, lambda *_: stopped.set())  # the children also receive the signal
-    print(f"{'':28}passed  failed  seconds", flush=True)
+    print(f"{'':60}passed  failed  seconds", flush=True)
     chosen.sort(key=lambda cell: -len(cell.more_tests))  # the longest cell first, so that the others overlap it
     with ThreadPoolExecutor(CONCURRENCY) as pool:
         for done in as_completed([pool.submit(one, cell) for cell in chosen]):
@@ -386,10 +409,10 @@ def main() -> int:
             if stopped.is_set():
                 continue
             if isinstance(found, str):
-                print(f"{cell.name:28}skipped: {found}", flush=True)
+                print(f"{cell.name:60}skipped: {found}", flush=True)
                 absent.append(cell.name)
                 continue
-            print(f"{cell.name:28}{found['passed']:6}  {found['failed']:6}  {found['seconds']:7}", flush=True)
+            print(f"{cell.name:60}{found['passed']:6}  {found['failed']:6}  {found['seconds']:7}", flush=True)
             results[cell.name] = found
             file.write_text(json.dumps({"state": now, "cells": results}, indent=1))
             if found["failed"]:

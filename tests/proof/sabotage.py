@@ -1,8 +1,9 @@
 """Remove one safeguard at a time and measure which proofs detect it, and how quickly.
 
 The core suite must fail at the assertion that tests/proof/core.py names. The soak test runs sabotaged processes
-(tests/faults/sabotage.py) under the faults that expose the defect, and must report the expected violation. The other
-proofs run unchanged on the sabotaged code. The control run removes nothing and must pass.
+(tests/faults/sabotage.py) under the faults that expose the defect, and must report the expected violation. If a crash
+scenario or a model covers the safeguard, it runs unchanged on the sabotaged code. The control run removes nothing and
+must pass.
 """
 
 from __future__ import annotations
@@ -14,7 +15,7 @@ import signal
 import subprocess
 import sys
 import time
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from typing import NamedTuple
 
 from tests.faults.sabotage import CONTROL
@@ -36,14 +37,16 @@ class Sabotage(NamedTuple):
         soak: None if only the core suite tests this safeguard.
         faults: Faults that expose the defect.
         violation: Pattern that the reported violation must match.
-        soak_only: Skip the other slow proofs, because the sabotage exists to test one of the soak's checks.
+        scenarios: The crash points' scenarios that cover the safeguard.
+        model: The model that covers it.
     """
 
     safeguard: str
     soak: type[Sabotaged] | None = None
     faults: Sequence[str] = ()
     violation: str = ""
-    soak_only: bool = False
+    scenarios: Sequence[str] = ()
+    model: str = ""
 
 
 _LOST = "events are in the ledger"
@@ -54,31 +57,43 @@ SABOTAGES = {
         CONTROL,
         BrokenConsumer,
         [*_PAUSES, "consumers killed", "relays killed", "streams deleted unread", _FAILOVER],
-        "",
+        scenarios=["handle", "publish", "barrier", "backfill"],
+        model="consumer",
     ),
-    "keeps-no-ledger": Sabotage("ledger row per event", BrokenConsumer, _PAUSES, "repeated: "),
-    "acknowledges-first": Sabotage("acknowledging only after the commit", BrokenConsumer, ["consumers killed"], _LOST),
-    "skips-barrier": Sabotage("the durability barrier", BrokenConsumer, [BEFORE_BARRIER], _LOST),
-    "skips-row-check": Sabotage("the barrier's check of the ledger rows", BrokenConsumer, [BEFORE_BARRIER], _LOST),
-    "applies-versions-again": Sabotage("strict version comparison", BrokenConsumer, _PAUSES, "outdated: "),
+    "keeps-no-ledger": Sabotage("ledger row per event", BrokenConsumer, _PAUSES, "repeated: ", ["handle"], "consumer"),
+    "acknowledges-first": Sabotage(
+        "acknowledging only after the commit", BrokenConsumer, ["consumers killed"], _LOST, ["handle"]
+    ),
+    "skips-barrier": Sabotage(
+        "the durability barrier", BrokenConsumer, [BEFORE_BARRIER], _LOST, ["barrier"], "consumer"
+    ),
+    "skips-row-check": Sabotage(
+        "the barrier's check of the ledger rows", BrokenConsumer, [BEFORE_BARRIER], _LOST, ["barrier"], "consumer"
+    ),
+    "applies-versions-again": Sabotage(
+        "strict version comparison", BrokenConsumer, _PAUSES, "outdated: ", model="consumer"
+    ),
     "publishes-before-it-seals": Sabotage(
-        "sealing a batch before it is published", BrokenRelay, ["relays killed"], "epochs after 0 changes"
+        "sealing a batch before it is published",
+        BrokenRelay,
+        ["relays killed"],
+        "epochs after 0 changes",
+        ["publish"],
+        "relay",
     ),
     "ignores-markers": Sabotage("stream marker check", BrokenRelay, ["streams deleted unread"], _LOST),
     "ignores-epochs": Sabotage("epoch check", BrokenRelay, [_FAILOVER], r"\b1 epochs after [1-9]"),
-    "skips-checkpoint-check": Sabotage("the consumer's checkpoint check", BrokenConsumer, [RESTORED_STOPPED], _LOST),
+    "skips-checkpoint-check": Sabotage(
+        "the consumer's checkpoint check", BrokenConsumer, [RESTORED_STOPPED], _LOST, ["backfill"]
+    ),
     "ignores-lease": Sabotage("the publisher lease", BrokenRelay, [RELAY_ON_COPY], "phantoms: "),
-    "forgets-duplicates": Sabotage("duplicate detection", BrokenConsumer, _LOSSES, "repeated: ", soak_only=True),
-    "forgets-versions": Sabotage("version tracking", BrokenConsumer, _PAUSES, "outdated: ", soak_only=True),
-    "reads-then-writes": Sabotage(
-        "the handler's atomic update", BrokenConsumer, _PAUSES, "consumer balances", soak_only=True
-    ),
-    "polls-by-last-position": Sabotage("polling by snapshot", BrokenRelay, _LOSSES, _LOST, soak_only=True),
-    "publishes-backwards": Sabotage(
-        "order within a batch", BrokenRelay, ["relays paused"], "disordered: ", soak_only=True
-    ),
+    "forgets-duplicates": Sabotage("duplicate detection", BrokenConsumer, _LOSSES, "repeated: "),
+    "forgets-versions": Sabotage("version tracking", BrokenConsumer, _PAUSES, "outdated: "),
+    "reads-then-writes": Sabotage("the handler's atomic update", BrokenConsumer, _PAUSES, "consumer balances"),
+    "polls-by-last-position": Sabotage("polling by snapshot", BrokenRelay, _LOSSES, _LOST),
+    "publishes-backwards": Sabotage("order within a batch", BrokenRelay, ["relays paused"], "disordered: "),
     "ignores-deletions": Sabotage(
-        "republishing deleted entries", BrokenRelay, ["entries deleted unread"], "undelivered: ", soak_only=True
+        "republishing deleted entries", BrokenRelay, ["entries deleted unread"], "undelivered: "
     ),
     "commits-for-real": Sabotage("deferring a handler's commit"),
     "keeps-rolled-back-work": Sabotage("undoing a handler's rolled-back work"),
@@ -126,29 +141,36 @@ runpy.run_module(sys.argv.pop(1), run_name="__main__", alter_sys=True)
 """
 
 
-def by(*program: str) -> Callable[[str], str]:
-    def prove(name: str) -> str:
-        limit = ["timeout", "--kill-after=10", str(TIMEOUT_SECONDS)]  # an interrupted proof can hang in its cleanup
-        command = [*limit, sys.executable, "-uc", _BROKEN, name, *program]
-        with subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True) as running:
-            assert running.stdout
-            output = ""
-            for line in running.stdout:
-                output += line
-                if re.search("[Tt]o reproduce|undisturbed: ", line):
-                    running.terminate()
-                    return output
-        assert running.returncode in (0, 124, -signal.SIGKILL), output  # passed or timed out
-        return ""
-
-    return prove
+def by_crash_points(name: str) -> str:
+    return _by_program(name, "tests.proof.crash_points", *SABOTAGES[name].scenarios, "--afresh", "--quick")
 
 
-SLOW_PROOFS = {
-    "soak": by_soak,
-    "crash points": by("tests.proof.crash_points", "handle", "publish", "barrier", "backfill", "--afresh", "--quick"),
-    "models": by("tests.proof.models", "--as-found"),
-}
+def by_models(name: str) -> str:
+    return _by_program(name, "tests.proof.models", "--only", SABOTAGES[name].model, "--as-found")
+
+
+def _by_program(name: str, *program: str) -> str:
+    """Return the program's output up to its first violation, or an empty string if it reports none in time."""
+    limit = ["timeout", "--kill-after=10", str(TIMEOUT_SECONDS)]  # an interrupted proof can hang in its cleanup
+    command = [*limit, sys.executable, "-uc", _BROKEN, name, *program]
+    with subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True) as running:
+        assert running.stdout
+        output = ""
+        for line in running.stdout:
+            output += line
+            if re.search("[Tt]o reproduce|undisturbed: ", line):
+                running.terminate()
+                return output
+    assert running.returncode in (0, 124, -signal.SIGKILL), output  # passed or timed out
+    return ""
+
+
+SLOW_PROOFS = {"soak": by_soak, "crash points": by_crash_points, "models": by_models}
+
+
+def _covering_proofs(sabotage: Sabotage) -> list[str]:
+    covers = {"soak": sabotage.soak, "crash points": sabotage.scenarios, "models": sabotage.model}
+    return [proof for proof in SLOW_PROOFS if covers[proof]]
 
 
 def main() -> int:
@@ -197,9 +219,9 @@ def _run_slow_proofs(given: argparse.Namespace, proofs: Sequence[str]) -> int:
         json.loads(progress.read_text()) if progress.exists() and not given.afresh else {}
     )
     for name in given.only or SABOTAGES:
-        if SABOTAGES[name].soak is None:
-            continue
-        for proof in ["soak"] if SABOTAGES[name].soak_only and not given.by else proofs:
+        for proof in _covering_proofs(SABOTAGES[name]):
+            if proof not in proofs:
+                continue
             if proof not in found.setdefault(name, {}):
                 started_at = time.monotonic()
                 output = SLOW_PROOFS[proof](name)
