@@ -18,6 +18,7 @@ from consumer.processing.calls.lifespan import LifespanUser
 from consumer.testing.delays import Delays
 from consumer.testing.servers import Servers
 from consumer.worker import Worker
+from outbox.errors import DatabaseUnavailable
 from outbox.relay import Relay
 
 #: A conversation counts as endless after this many rounds, or once its handlers have recorded this many events. The
@@ -113,7 +114,16 @@ class Conversation:
         with patch.multiple(consumer, schedules=[], start=start):
             worker = Worker(consumer, self._servers.consumer_settings(consumer))
         with closing(worker), patch.object(consumer, "start", start):
-            yield worker
+            try:
+                yield worker
+            except DatabaseUnavailable as error:
+                # The worker can report a wrong database only after it has connected to it.
+                if self._servers.is_foreign(consumer):
+                    error.add_note(
+                        f"consumer {consumer.name} does not use the test's database. Bind its sessionmaker to the "
+                        "outbox_engine fixture, or connect its engine to that fixture's URL with a do_connect listener"
+                    )
+                raise
 
     def _fetch(self, worker: Worker) -> set[str]:
         """Process one fetch, and return the outcomes that it had."""

@@ -60,6 +60,11 @@ class Servers:
                 self.database_urls[name] = created_url
         return self.database_urls.get(name, self._own_url)
 
+    def is_foreign(self, consumer: Consumer) -> bool:
+        """Return whether a consumer's ``database`` names a database that is not part of the test."""
+        name = _name(_database_url(consumer))
+        return bool(name) and name not in self.database_urls
+
     def consumer_fields(self, consumer: Consumer) -> dict[str, Any]:
         """Return the fields of `ConsumerSettings` that name the servers."""
         return self._fields(self.add_database(consumer), "CONSUMER_SCHEMA")

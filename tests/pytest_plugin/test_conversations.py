@@ -7,7 +7,7 @@ from datetime import UTC, datetime, timedelta
 import freezegun
 import pytest
 import time_machine
-from sqlalchemy import text
+from sqlalchemy import create_engine, text
 from sqlalchemy.ext.asyncio import create_async_engine
 from sqlalchemy.pool import NullPool
 
@@ -15,7 +15,7 @@ from consumer import Consumer, Order, Retry, RetryLater
 from consumer.jobs import cancel_job
 from consumer.testing import conversation
 from outbox import Event, Job, record, record_async
-from outbox.errors import SettingsError
+from outbox.errors import DatabaseUnavailable, SettingsError
 from pytest_outbox import _engine, new_database
 from tests.support.user_project import run_pytest
 
@@ -229,6 +229,17 @@ def test_database_that_the_tests_did_not_create_is_refused(outbox_postgres_url, 
     services = Services([_engine(outbox_postgres_url, poolclass=NullPool)] * 3)
     with pytest.raises(SettingsError, match="bind a sessionmaker"):
         outbox_run(services.a, follow=True)
+
+
+@pytest.mark.parametrize("follow", [False, True])
+def test_unreachable_database_of_an_unbound_consumer_names_the_remedy(outbox_engine, outbox_run, follow):
+    missing = create_engine(outbox_engine.url.set(database="never_created"), poolclass=NullPool)
+    services = Services([outbox_engine, missing, None])
+    with pytest.raises(DatabaseUnavailable) as raised:
+        outbox_run(services.a, services.b, follow=follow)
+    (note,) = raised.value.__notes__
+    assert "consumer b " in note
+    assert "outbox_engine" in note
 
 
 def test_cancel_job_uses_the_tests_servers(outbox_engine, outbox_run, services):
