@@ -144,7 +144,10 @@ class Clone:
         """Return the lanes of the old consumer's topics, in every outbox that has not been retired."""
         topics = self._ledger.retention.registered_starts(self._connection)
         if not topics:
-            raise SettingsError(f"consumer {self._old!r} is not registered in schema {self._schema!r}")
+            raise SettingsError(
+                f"consumer {self._old!r} is not registered in schema {self._schema!r} of database "
+                f"{self._connection.info.dbname!r}. Check the name, and set DATABASE_URL to the consumer's database"
+            )
         if any(map(is_queue, topics)):
             raise SettingsError(
                 f"consumer {self._old} runs jobs, and cannot be cloned: a queue has only one consumer, whose name is "

@@ -570,7 +570,7 @@ def test_refusals_change_nothing(site):
             site.clone(**names)
         assert (site.rows("old"), site.rows(names.get("new", "new"))) == before
 
-    refused("not registered", old="olf")
+    refused(f"not registered .* of database {site.db.info.dbname!r}", old="olf")
     refused("must differ", new="old")
     refused("must match", new="app:new")
     site.db.execute("INSERT INTO processed_messages (consumer, event_id) VALUES ('used', gen_random_uuid())")
