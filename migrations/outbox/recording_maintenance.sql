@@ -75,7 +75,7 @@ $$;
 -- columns   see _outbox_columns and _outbox_labels
 -- parts     the partitions, or else the table itself, which has an empty name
 --   link         changes when a partition is attached again
---   has_rows     see _outbox_has_pages. Version 0.7.0 omitted it, and stored only the parts that had rows.
+--   has_rows     see _outbox_has_pages. An older shape can lack it, and then lists only the parts that had rows.
 --   is_guarded   whether it has a TRUNCATE trigger
 --   is_counted   whether it has statistics. TRUNCATE resets them, and so does a conversion that finds no rows.
 --   triggers     changes when one of them is disabled, enabled or replaced. Freezing a row does not change its xmin.
@@ -502,7 +502,6 @@ END
 $$;
 
 -- Maintains the tables in the search path, for Django's migrate, which can run once for each tenant's schema.
--- Version 0.7.0 calls it by this name too.
 CREATE FUNCTION _outbox_renew_visible() RETURNS void LANGUAGE sql AS $$
     SELECT "public"._outbox_maintain(definition ->> 'topic') FROM "public"._outbox_definitions()
     WHERE pg_table_is_visible(relation)
