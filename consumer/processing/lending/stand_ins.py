@@ -39,7 +39,7 @@ class _DictStandIn(_StandIn, dict[Any, Any]):
         super().__delitem__(key)
 
     def get(self, key: Any, default: Any = None) -> Any:
-        return self[key] if key in self else default  # noqa: SIM401  # this is get()
+        return self[key] if key in self else default
 
     def pop(self, key: Any, *default: Any) -> Any:
         if default:
