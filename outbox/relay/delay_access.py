@@ -5,17 +5,31 @@ from __future__ import annotations
 import psycopg
 
 from outbox.loggers import Logger
+from outbox.postgres import row_security
 from outbox.postgres.roles import DELAYING, missing_privileges
 from outbox.scheduler import Timer
-from outbox.store import Connection
+from outbox.store import Connection, moves
 from outbox.text.formatting import one_line
 from outbox.transport import is_queue
 
 _log = Logger("outbox.relay")
 
-#: A lost privilege, a missing partition, or a site's own constraint or trigger on the outbox.
-REFUSALS = (psycopg.errors.InsufficientPrivilege, psycopg.IntegrityError, psycopg.errors.RaiseException)
 _CHECK_SECONDS = 60.0
+#: The SQLSTATE class of an invalid transaction state, such as a server that has become read-only.
+_TRANSACTION_STATE = "25"
+
+
+def is_refusal(error: psycopg.DatabaseError) -> bool:
+    """Return whether an error concerns only the rows that were to be moved, so that the relay can go on.
+
+    The cause is a lost privilege, a missing partition, or a site's own constraint, default or trigger on the outbox.
+    A trigger can raise any SQLSTATE, so this excludes the errors that the relay's loop must handle instead.
+    """
+    if isinstance(error, psycopg.OperationalError):
+        return False
+    if error.sqlstate is None or error.sqlstate.startswith(_TRANSACTION_STATE):
+        return False
+    return not moves.is_fence_error(error) and row_security.refusal_in(error) is None
 
 
 class DelayAccess:
@@ -39,9 +53,12 @@ class DelayAccess:
         self._check.trigger()
 
     def record_failure(self, topic: str, error: psycopg.Error) -> None:
-        """Report one of `REFUSALS`."""
+        """Report an error for which `is_refusal` holds."""
         self.check_again()
-        self.warn(topic, one_line(error.diag.message_primary))  # the detail has the row's payload
+        if isinstance(error, psycopg.DataError):  # its message quotes the rejected value
+            self.warn(topic, f"{type(error).__name__}; see the server's log")
+        else:
+            self.warn(topic, one_line(error.diag.message_primary))  # the detail has the row's payload
 
     def warn(self, topic: str, reason: str) -> None:
         """Log each reason once for jobs, and once for events."""

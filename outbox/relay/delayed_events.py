@@ -7,12 +7,13 @@ at once. Nothing about a waiting event is kept in the relay or in Redis. Once mo
 from __future__ import annotations
 
 import math
+from dataclasses import dataclass, field
 
 import psycopg
 
 from outbox import clock
 from outbox.relay.context import RelayContext
-from outbox.relay.delay_access import REFUSALS, DelayAccess
+from outbox.relay.delay_access import DelayAccess, is_refusal
 from outbox.scheduler import Timer
 from outbox.store import Connection
 from outbox.transport import is_queue
@@ -23,6 +24,29 @@ _CHECK_SECONDS = 1.0
 _GROUP_SECONDS = 0.1
 #: Events per topic and check: about as many as the relay seals while it publishes the previous ones.
 _PAGE = 4000
+#: How long a topic waits after the outbox has refused its first due event. The server logs each refusal.
+_RETRY_SECONDS = 60.0
+
+
+@dataclass(slots=True)
+class _Page:
+    """The size of a topic's next page, and when it may be released.
+
+    A refused page has already written the rows before the refused one, which cost WAL and remain as dead rows. Each
+    refusal therefore halves the size, until the earlier events are released and only the refused one is tried.
+    """
+
+    size: int
+    retry: Timer = field(default_factory=Timer)
+
+    def shrink(self) -> None:
+        if self.size == 1:
+            self.retry.reset(_RETRY_SECONDS)
+        else:
+            self.size //= 2
+
+    def grow(self) -> None:
+        self.size = min(self.size * 2, _PAGE)
 
 
 class DelayedEvents:
@@ -32,6 +56,7 @@ class DelayedEvents:
         self._context = context
         self._access = access
         self._table = context.store.delayed
+        self._pages: dict[str, _Page] = {}  # by topic
         self.timer = Timer()
 
     @property
@@ -53,6 +78,7 @@ class DelayedEvents:
         except psycopg.errors.InsufficientPrivilege:
             self._access.check_again()
             return interval
+        self._pages = {topic: self._pages.get(topic) or _Page(_PAGE) for topic in times.first}
         until = self._context.slice_deadline()
         next_due = math.inf
         has_more = False
@@ -62,13 +88,14 @@ class DelayedEvents:
             if times.first[topic] > times.now:
                 next_due = min(next_due, times.first[topic])
                 break
+            page_size = self._pages[topic].size
             released = self._release(connection, topic, times.now)
             if not released:
                 continue
             if clock.monotonic() >= until:
                 return 0.0
             next_due = times.now  # the topic's next due time is unknown
-            has_more = has_more or released == _PAGE
+            has_more = has_more or released == page_size
         if has_more:
             return 0.0
         until_due = max(next_due - times.now, _GROUP_SECONDS)
@@ -76,8 +103,16 @@ class DelayedEvents:
 
     def _release(self, connection: Connection, topic: str, due_by: float) -> int:
         """Release a page of a topic's due events, and return their number."""
-        try:
-            return self._table.release_due(connection, topic, due_by, _PAGE)
-        except REFUSALS as error:
-            self._access.record_failure(topic, error)
+        page = self._pages[topic]
+        if not page.retry.is_due():
             return 0
+        try:
+            released = self._table.release_due(connection, topic, due_by, page.size)
+        except psycopg.DatabaseError as error:
+            if not is_refusal(error):
+                raise
+            self._access.record_failure(topic, error)
+            page.shrink()
+            return 0
+        page.grow()
+        return released

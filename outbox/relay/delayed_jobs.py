@@ -24,7 +24,7 @@ import psycopg
 from outbox import clock
 from outbox.loggers import Logger
 from outbox.relay.context import RelayContext
-from outbox.relay.delay_access import REFUSALS, DelayAccess
+from outbox.relay.delay_access import DelayAccess, is_refusal
 from outbox.relay.epochs import EpochTracker
 from outbox.relay.sealer import Sealer
 from outbox.relay.streams import Streams
@@ -101,7 +101,9 @@ class DelayedJobs:
                 self._delete_cancelled(connection, name, scan.cancelled)
                 self._release_due(connection, name, scan.now_ms / 1000 + _RELEASE_SECONDS, until)
                 self._restore_lost(connection, name, scan, acked, through, until)
-        except REFUSALS as error:
+        except psycopg.DatabaseError as error:
+            if not is_refusal(error):
+                raise
             self._access.record_failure(name, error)
         return through
 

@@ -178,6 +178,11 @@ def fence(schema: str, location: Location) -> sql.SQL:
     return _compose(_FENCE, schema, **asdict(location), changed=_CHANGED)
 
 
+def is_fence_error(error: BaseException) -> bool:
+    """Return whether a `fence` raised this error. PostgreSQL quotes the rejected value in every locale."""
+    return isinstance(error, psycopg.errors.InvalidTextRepresentation) and _CHANGED in str(error)
+
+
 @contextmanager
 def fenced() -> Iterator[None]:
     """Translate the error of a failed `fence`.
@@ -188,7 +193,7 @@ def fenced() -> Iterator[None]:
     try:
         yield
     except psycopg.errors.InvalidTextRepresentation as error:
-        if _CHANGED not in str(error):  # PostgreSQL quotes the rejected value in every locale
+        if not is_fence_error(error):
             raise
         _log.warning("%s; reloading the state of the outbox", _CHANGED, extra={"action": "database_changed"})
         raise AlreadySealed(_CHANGED) from error

@@ -1,5 +1,6 @@
 """Delayed events: published once and never early, without holding up anything while they wait."""
 
+import dataclasses
 import itertools
 import logging
 import uuid
@@ -7,9 +8,11 @@ from datetime import UTC, datetime, timedelta
 
 import psycopg
 import pytest
+from psycopg import sql
 
 from outbox import context
-from outbox.store import Store
+from outbox.relay.delay_access import is_refusal
+from outbox.store import Store, moves
 from outbox.store.delayed import DelayedQueries
 from tests.support import loop_clock
 from tests.support.ledger_retention import age, aged_id, consume, create_partition, delete_streams, ledger_rows
@@ -180,6 +183,7 @@ OWN_TRIGGER = """
     CREATE TRIGGER own_rule BEFORE INSERT ON public.outbox
         FOR EACH ROW WHEN (NEW.topic = 'refused') EXECUTE FUNCTION public.refuse()
 """
+DROP_TRIGGER = "DROP TRIGGER own_rule ON public.outbox"
 OWN_CONSTRAINT = "ALTER TABLE public.outbox ADD CONSTRAINT own_rule CHECK (topic <> 'refused')"
 
 
@@ -187,9 +191,12 @@ OWN_CONSTRAINT = "ALTER TABLE public.outbox ADD CONSTRAINT own_rule CHECK (topic
     ("add_rule", "drop_rule"),
     [
         (OWN_CONSTRAINT, "ALTER TABLE public.outbox DROP CONSTRAINT own_rule"),
-        (OWN_TRIGGER, "DROP TRIGGER own_rule ON public.outbox"),
+        (OWN_TRIGGER, DROP_TRIGGER),
+        (OWN_TRIGGER.replace("RAISE 'not here'", "PERFORM current_setting('app.tenant')"), DROP_TRIGGER),
+        (OWN_TRIGGER.replace("RAISE 'not here'", "PERFORM NEW.key::uuid"), DROP_TRIGGER),
+        (OWN_TRIGGER.replace("RAISE 'not here'", "RAISE SQLSTATE 'U0001'"), DROP_TRIGGER),
     ],
-    ids=["constraint", "trigger"],
+    ids=["constraint", "trigger", "missing setting", "failed cast", "own SQLSTATE"],
 )
 def test_refused_event_waits_and_holds_up_no_other_topic(site, caplog, add_rule, drop_rule):
     site.db.execute(add_rule)
@@ -205,6 +212,38 @@ def test_refused_event_waits_and_holds_up_no_other_topic(site, caplog, add_rule,
     site.db.execute(drop_rule)
     a_second_later(relay)
     assert site.ids("refused") == refused
+
+
+def test_refused_event_lets_earlier_ones_pass_and_is_then_tried_alone_once_a_minute(site, monkeypatch):
+    monkeypatch.setattr("outbox.relay.delayed_events._PAGE", 8)
+    site.db.execute("ALTER TABLE public.outbox ADD CONSTRAINT own_rule CHECK (key <> 'refused')")
+    earlier = site.delay(PAST, 3)
+    refused = site.delay(PAST + HOUR, key="refused")
+    later = site.delay(PAST + 2 * HOUR, 5)
+    relay = site.relay()
+    for _ in range(10):
+        a_second_later(relay)
+    assert sorted(site.ids()) == earlier
+
+    last_position = "SELECT last_value FROM public.outbox_position_seq"  # counts the rows that were rolled back too
+    before = site.one(last_position)
+    a_second_later(relay)
+    assert site.one(last_position) == before
+    loop_clock.advance(60)
+    a_second_later(relay)
+    assert site.one(last_position) == before + 1
+
+    site.db.execute("ALTER TABLE public.outbox DROP CONSTRAINT own_rule")
+    loop_clock.advance(60)
+    a_second_later(relay)
+    assert sorted(site.ids()) == earlier + refused + later
+
+
+def test_failed_fence_is_not_taken_for_a_refusal(site):
+    location = dataclasses.replace(moves.locate(site.db, "public"), table_oid=0)
+    with pytest.raises(psycopg.DataError) as raised:
+        site.db.execute(sql.SQL("SELECT WHERE {}").format(moves.fence("public", location)))
+    assert not is_refusal(raised.value)
 
 
 def test_relay_that_loses_its_privileges_publishes_the_rest_and_resumes(site):
