@@ -14,7 +14,7 @@ from consumer.processing.aio.event_loop import run_in_this_thread
 from consumer.processing.aio.tasks import OwningCall
 from consumer.processing.calls.wrapper import Contained
 from consumer.processing.failures.errors import brief
-from consumer.processing.lending.adapters.own_engine import SessionBind, with_checked_close
+from consumer.processing.lending.adapters.own_engine import SessionBind, with_checked_endings
 from consumer.processing.lending.adapters.sqlalchemy_engine import EngineDatabase, session_class_of
 from consumer.processing.lending.invocation import HandlerInvocation
 from outbox.errors import SettingsError
@@ -22,6 +22,8 @@ from outbox.errors import SettingsError
 
 class SessionDatabase(EngineDatabase):
     """The connection of a synchronous Session, for one transaction."""
+
+    is_own = True
 
     def __init__(self, session: Session) -> None:
         self._session = session
@@ -59,11 +61,11 @@ class SessionDatabase(EngineDatabase):
 
     def new_session(self, handler: Registered) -> Any:
         if not handler.asynchronous:
-            return with_checked_close(super().new_session(handler))
+            return with_checked_endings(super().new_session(handler))
         from sqlalchemy.ext.asyncio import AsyncSession  # requires greenlet, which is optional
 
         kind = _over_blocking_driver(session_class_of(handler, AsyncSession))
-        return with_checked_close(kind(sync_session_class=lambda **_: kind.sync_session_class(self.session_bind)))
+        return with_checked_endings(kind(sync_session_class=lambda **_: kind.sync_session_class(self.session_bind)))
 
 
 class SessionInvocation(HandlerInvocation):

@@ -97,13 +97,19 @@ class LentConnection(View):
         finally:
             self.__dict__["_postponed"] = None
             if not name and block.force_rollback:
-                self.rollback()
+                self._roll_back_block()
             elif not name:
                 self.commit()
             elif self.loan.failure is None:
                 if block.force_rollback:
                     self.execute(f"ROLLBACK TO {name}")
                 self.execute(f"RELEASE {name}")
+
+    def _roll_back_block(self) -> None:
+        """Like a savepoint, a block states that its work may fail."""
+        has_rolled_back = self.loan.has_rolled_back
+        self.rollback()
+        self.loan.has_rolled_back = has_rolled_back
 
     @property
     def pipeline(self) -> Callable[[], AbstractContextManager[ImmediatePipeline]]:
@@ -163,3 +169,11 @@ class LentConnection(View):
 
     def set_deferrable(self, value: bool) -> None:
         self.deferrable = value
+
+
+class HandlerConnection(LentConnection):
+    """The argument of a raw handler. Unlike a pool's, its rollbacks are the handler's decision."""
+
+    def rollback(self) -> None:
+        self.loan.has_rolled_back = True
+        super().rollback()

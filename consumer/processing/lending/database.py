@@ -24,11 +24,13 @@ class Database(ABC):
     """The value of ``Consumer(database=…)``, or an engine of the consumer's own.
 
     Attributes:
+        is_own: The consumer has no ``database``; see `Loan.is_own`.
         is_async: Its connections work only on the handlers' event loop.
         serves_async_handlers: It is synchronous, but keeps its statements off that loop.
         closes_after_request: The application closes its connection after each request, which ends all session state.
     """
 
+    is_own = False
     is_async = False
     serves_async_handlers = False
     closes_after_request = False

@@ -24,7 +24,7 @@ from consumer.processing.calls.wrapper import (
 )
 from consumer.processing.containment import timeouts
 from consumer.processing.failures import errors
-from consumer.processing.lending.connection import LentConnection
+from consumer.processing.lending.connection import HandlerConnection, LentConnection
 from consumer.processing.lending.database import Database, current_scope
 from consumer.processing.lending.greenlets import outside_loop
 from consumer.processing.lending.leftovers import Attempt, current_attempt
@@ -50,9 +50,10 @@ class HandlerInvocation:
         self._leaves_work_to_commit = commits and loan.driver.uses_libpq and not is_covered
         self._handler = handler
         self.loan = loan
+        loan.is_own = database.is_own
         self._scope = database.lend(loan)
         self._attempt = Attempt(self._scope)
-        self._raw = LentConnection(loan) if handler.raw else None
+        self._raw = HandlerConnection(loan) if handler.raw else None
 
     @property
     def escaped(self) -> bool:

@@ -16,7 +16,7 @@ from consumer.processing.aio.event_loop import is_on_loop
 from consumer.processing.containment import timeouts
 from consumer.processing.failures import errors
 from consumer.processing.lending.drivers import Driver, Row
-from consumer.processing.lending.local_settings import LocalSettings
+from consumer.processing.lending.local_settings import LocalSettings, Values
 from consumer.processing.lending.replies import REPLIES
 from consumer.processing.lending.returned import Returned
 from consumer.processing.lending.savepoints import FIRST_SAVEPOINT, RELEASE_FIRST, Savepoints, Work
@@ -30,6 +30,11 @@ _T = TypeVar("_T")
 _ISOLATION_LEVELS = ("serializable", "repeatable read")  # strictest first
 _SERIALIZATION_FAILURE = "40001"
 _SEPARATE = "To commit work whatever happens to the event, put it in `with separate_transaction():`"
+_ROLLED_BACK = (
+    "the handler rolled back or caught a database error, and then returned without writing, so its work would be lost. "
+    "Let the exception propagate or, if the failure is expected, put that work in a savepoint (session.begin_nested() "
+    "or connection.transaction())"
+)
 
 current_loan: ContextVar[Loan | None] = ContextVar("current_loan", default=None)
 #: Whether the current code is inside `separate_transaction`.
@@ -56,6 +61,9 @@ class Loan:
         schema: The ledger's.
 
     Attributes:
+        is_own: The consumer has no ``database``, so the handler is written for one transaction that the worker ends.
+            Its commits keep their local settings, and it must not end with a rollback.
+        has_rolled_back: The handler has rolled back or lost a transaction, and has committed no write since.
         unfinished: The innermost work of each view that is in a transaction.
         is_alone: `savepoints` has not been built, so `View.execute_alone` has executed every statement.
         lone_work: Until then, the transaction that has executed statements since `FIRST_SAVEPOINT`.
@@ -80,6 +88,8 @@ class Loan:
         self._depth = depth
         self._schema = schema
         self.turns = Turns(driver)
+        self.is_own = False
+        self.has_rolled_back = False
         self.is_alone = True
         self.lone_work: Work | None = None
         self.unfinished: dict[object, Work] = {}
@@ -172,6 +182,8 @@ class Loan:
 
     def commit(self, transaction: Work) -> None:
         """Drop its temporary tables. Raise the error of a deferred constraint, after rolling back `transaction`."""
+        if self.has_rolled_back and self.is_own and self.first_write(transaction):
+            self.has_rolled_back = False
         if not self.is_alone:
             self.savepoints.commit(transaction)
         elif transaction is self.lone_work:
@@ -191,6 +203,7 @@ class Loan:
             self._check_constraints(transaction)
         except Exception as error:
             self.failure = None  # set by `_send`; the rollback reports a broken connection again
+            self.has_rolled_back = True
             others = (work.first_write for work in self.unfinished.values() if work.root is not transaction)
             if write := next(filter(None, others), None):
                 raise self.fail(
@@ -237,7 +250,11 @@ class Loan:
     def end_transaction(self, transaction: Work) -> None:
         transaction.is_open = False
         transaction.savepoint = None
-        if self.failure is None and not self.is_alone:
+        if self.failure or self.is_alone:
+            return
+        if self.is_own and transaction.settings and not transaction.was_rolled_back:
+            self._keep(transaction.settings)
+        else:
             self.settings.switch({})
 
     def isolate_settings(self, work: Work, names: tuple[str, ...]) -> None:
@@ -256,14 +273,17 @@ class Loan:
         """Let the locks and settings so far outlast the commit or rollback of their transactions."""
         self.savepoints.verify()
         if kept := {name: value for work in self.unfinished.values() for name, value in work.settings.items()}:
-            self.settings.keep(kept)
-            self.savepoints.cover(finished := Work(), Effect.NONE)  # so that later rollbacks use a later savepoint
-            finished.is_open = False
+            self._keep(kept)
         for work in self.unfinished.values():
             for level in work.levels:
                 level.settings = {}
             if not work.first_write:
                 work.savepoint = None
+
+    def _keep(self, settings: Values) -> None:
+        self.settings.keep(settings)
+        self.savepoints.cover(finished := Work(), Effect.NONE)  # so that later rollbacks use a later savepoint
+        finished.is_open = False
 
     def require_isolation(self, level: str) -> None:
         """Fail the event if its transaction is below the isolation level that the application asks for."""
@@ -309,6 +329,8 @@ class Loan:
                 for level in work.levels:
                     if level.effect in (Effect.ROW_LOCK, Effect.POSSIBLE_WRITE):
                         self.undo(level)
+            if self.is_own and self.has_rolled_back and not self.returned:
+                self.fail(_ROLLED_BACK)
 
     def release_session_locks(self) -> None:
         """After a failed call, release its session advisory locks, which would otherwise stay in the pool.

@@ -356,6 +356,8 @@ class View(Proxy):
             self.loan.fail("the transaction of the handler's Execute was rolled back before its commit")
         if self.loan.is_closing and (write := self.loan.first_write(self.work)):
             self.loan.fail_uncommitted(write)
+        if self.loan.is_own and (self._state.is_aborted or self.loan.first_write(self.work)):
+            self.loan.has_rolled_back = True
         self._end(self.loan.undo)
 
     def _end(self, finish: Callable[[Work], None]) -> None:

@@ -131,6 +131,16 @@ def test_rollback_discards_the_work_so_far(wallet: Consumer, engine: sa.Engine) 
     assert effects(engine) == [("a", 0)]
 
 
+def test_handler_that_ends_with_a_rollback_fails(wallet: Consumer, engine: sa.Engine) -> None:
+    @wallet.on("credited")
+    def credit(event: Any, session: Session) -> None:
+        add(session, event)
+        session.rollback()
+
+    with pytest.raises(HandlerMisuse):
+        Rehearsal(wallet, lambda: Session(engine)).deliver(event())
+
+
 def test_mock_sessions_are_passed_unchanged(wallet: Consumer) -> None:
     class Fake:
         def __init__(self) -> None:

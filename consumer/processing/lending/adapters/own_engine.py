@@ -28,6 +28,7 @@ _LENT = "consumer.lent"
 
 
 class OwnDatabase(EngineDatabase):
+    is_own = True
     lends_to_engine = False
 
     def __init__(self, engine: Engine) -> None:
@@ -40,7 +41,7 @@ class OwnDatabase(EngineDatabase):
         return self._lending
 
     def new_session(self, handler: Registered) -> Any:
-        return with_checked_close(super().new_session(handler))
+        return with_checked_endings(super().new_session(handler))
 
     def check_out(self) -> Driver:
         driver = super().check_out()
@@ -91,20 +92,25 @@ class SessionBind(OptionEngine):
         return scope.checkouts.check_out() if scope else None
 
 
-def with_checked_close(session: Any) -> Any:
-    """Make ``close()`` fail the attempt if it discards writes, which the handler expects the worker to commit."""
+def with_checked_endings(session: Any) -> Any:
+    """Notice a ``close()`` or ``rollback()`` that discards work, which the handler expects the worker to commit."""
     synchronous = getattr(session, "sync_session", session)
-    synchronous.__class__ = _checking_close(synchronous.__class__)
+    synchronous.__class__ = _checking_endings(synchronous.__class__)
     return session
 
 
 @cache
-def _checking_close(base: Any) -> type:
+def _checking_endings(base: Any) -> type:
     def close(session: Session) -> None:
         _fail_if_uncommitted(session)
         base.close(session)
 
-    return type(base.__name__, (base,), {"close": close})
+    def rollback(session: Session) -> None:
+        if scope := scope_of(session):  # the Session may have no connection yet, and no view would see the call
+            scope.loan.has_rolled_back = True
+        base.rollback(session)
+
+    return type(base.__name__, (base,), {"close": close, "rollback": rollback})
 
 
 def _fail_if_uncommitted(session: Session) -> None:
@@ -117,5 +123,5 @@ def _fail_if_uncommitted(session: Session) -> None:
     if has_written or has_unflushed_work(session):
         loan.fail(
             "the handler closed its session, as `with session:` does, which would discard its uncommitted writes: "
-            "leave the session open, or call commit() or rollback() first"
+            "leave the session open, or call commit() first"
         )

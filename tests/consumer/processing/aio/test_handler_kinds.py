@@ -200,9 +200,10 @@ def test_async_session_discards_its_work(method: str, call: CallHandler, engine:
         await credit(event, session)
         await session.flush()
         await getattr(session, method)()
+        await credit(event, session)
 
     call(handler)
-    assert balance(engine) == 1
+    assert balance(engine) == 2
 
 
 def test_async_commit_is_deferred_until_the_handler_returns(call: CallHandler, engine: sqlalchemy.Engine) -> None:

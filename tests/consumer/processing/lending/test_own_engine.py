@@ -139,11 +139,11 @@ def test_closing_the_session_fails_the_attempt_only_if_it_would_lose_writes(bank
     losing = [closing(write), closing(lambda session: session.add(Note(body="lost"))), close_async]
     correct = [
         closing(write, Session.commit),
-        closing(write, Session.rollback),
+        closing(write, Session.rollback, write, Session.commit),
         closing(lambda session: session.get(Note, 1)),
     ]
     assert run(bank, consumer(), *losing, *correct) == ["retry"] * 3 + ["applied"] * 3
-    assert (bank.notes, bank.failures) == (["written"], [("HandlerMisuse", 1)] * 3)
+    assert (bank.notes, bank.failures) == (["written"] * 2, [("HandlerMisuse", 1)] * 3)
 
 
 def test_rehearsal_refuses_a_write_through_the_applications_sessionmaker(bank):

@@ -56,12 +56,13 @@ def test_rollback_in_a_handler_keeps_the_ledger_row(target: str, database: Datab
         insert = "INSERT INTO public.effects (consumer) VALUES ('ledger')"
         given.execute(insert if raw else text(insert))
         ROLLBACKS[target](given)
+        given.execute(insert if raw else text(insert))
 
     processor = Processor(consumer, engine)
     batch = deliveries(entry(subject="A"), entry("undone", subject="B"), entry(subject="C"))
     assert processor.process(batch) == [APPLIED] * 3
     assert processor.process(batch) == [DUPLICATE] * 3
-    assert database.effects == 2
+    assert database.effects == 3
 
 
 COMMITS: dict[str, Callable[[Any], Any]] = {

@@ -3,18 +3,19 @@
 import asyncio
 import threading
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import closing
+from contextlib import closing, suppress
 from typing import Annotated
 
 import psycopg
 import pytest
 import sqlmodel
 from sqlalchemy import text
+from sqlalchemy.exc import DBAPIError
 from sqlalchemy.ext.asyncio import AsyncSession
 from sqlalchemy.orm import Session
 from sqlmodel.ext.asyncio.session import AsyncSession as SQLModelAsyncSession
 
-from consumer import Consumer, Reject, separate_transaction
+from consumer import Consumer, Execute, Reject, separate_transaction
 from consumer.background import BackgroundServices
 from consumer.processing.processor import Processor
 from consumer.settings import ConsumerSettings
@@ -83,6 +84,85 @@ def test_raw_handler_gets_the_interface_of_a_psycopg_connection(bank, consumer):
 
     assert run(bank, consumer, handle, handle, raw=True) == ["retry", "applied"]
     assert (bank.notes, bank.failures) == (["1", "copied"], [("ZeroDivisionError", 1)])
+
+
+#: What a handler does with its session or raw connection, its outcome, and the number of notes that it leaves.
+ENDINGS = [
+    ("write rollback", "retry", 0),
+    ("rollback", "retry", 0),
+    ("write commit error rollback read commit", "retry", 0),
+    ("error", "retry", 0),
+    ("write close", "retry", 0),
+    ("write rollback reject", "dead", 0),
+    ("write rollback write", "applied", 1),
+    ("error rollback write commit read", "applied", 1),
+    ("write commit read close", "applied", 1),
+    ("error_in_savepoint", "applied", 0),
+    ("write error_in_savepoint", "applied", 1),
+]
+
+
+@pytest.mark.parametrize("raw", [False, True])
+@pytest.mark.parametrize(("steps", "outcome", "notes"), ENDINGS)
+def test_handler_that_ends_with_a_rollback_fails(bank, consumer, raw, steps, outcome, notes):
+    sql = str if raw else text
+
+    def handle(event, target):
+        for step in steps.split():
+            if step == "write":
+                target.execute(sql("INSERT INTO notes (body) VALUES ('written')"))
+            elif step == "read":
+                target.execute(sql("SELECT 1"))
+            elif step == "error":
+                with suppress(DBAPIError, psycopg.Error):
+                    target.execute(sql("SELECT 1 / 0"))
+            elif step == "error_in_savepoint":
+                with suppress(DBAPIError, psycopg.Error), target.transaction() if raw else target.begin_nested():
+                    target.execute(sql("SELECT 1 / 0"))
+            elif step == "reject":
+                raise Reject("no")
+            else:
+                getattr(target, step)()
+
+    assert run(bank, consumer, handle, raw=raw) == [outcome]
+    assert len(bank.notes) == notes
+
+
+def test_async_handler_that_ends_with_a_rollback_fails(bank, consumer):
+    async def handle(event, session):
+        await session.rollback()
+
+    assert run(bank, consumer, handle) == ["retry"]
+    assert bank.failures == [("HandlerMisuse", 1)]
+
+
+def test_returned_statement_may_follow_a_rollback(bank, consumer):
+    def handle(event, session):
+        session.rollback()
+        return Execute(ADD_NOTE, {"body": "returned"})
+
+    assert run(bank, consumer, handle) == ["applied"]
+    assert bank.notes == ["returned"]
+
+
+@pytest.mark.parametrize("raw", [False, True])
+@pytest.mark.parametrize("ending", ["commit", "rollback"])
+def test_local_settings_outlast_a_commit_until_the_event_ends(bank, consumer, raw, ending):
+    sql = str if raw else text
+    note_tenant = sql("INSERT INTO notes (body) VALUES (coalesce(current_setting('app.tenant', true), ''))")
+
+    def set_tenant(event, target):
+        target.execute(sql("SET LOCAL app.tenant = 'a'"))
+        getattr(target, ending)()
+        target.execute(note_tenant)
+        target.rollback()
+        target.execute(note_tenant)
+
+    def following(event, target):
+        target.execute(note_tenant)
+
+    assert run(bank, consumer, set_tenant, following, raw=raw) == ["applied"] * 2
+    assert bank.notes == ["a" if ending == "commit" else "", ""]
 
 
 def test_sync_and_async_handlers_keep_their_order_in_one_fetch(bank, consumer):
