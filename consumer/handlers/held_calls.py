@@ -4,7 +4,10 @@ A held call is in memory only, and has one of three ends:
 
 * Its Session commits: the call is recorded in that transaction, unless that is read-only or has failed.
 * A transaction of its Session has written, and ends without a commit: the call is dropped.
-* The request ends, and neither has happened: the call is committed alone.
+* The view or the request ends, and neither has happened: the call is committed alone.
+
+A call that follows a commit usually belongs to that commit. If the view succeeds without a rollback, the call is
+therefore kept, even if the view leaves changes that it never commits.
 """
 
 from __future__ import annotations
@@ -13,7 +16,9 @@ from collections import deque
 from collections.abc import Callable
 from contextlib import suppress
 from contextvars import Context, copy_context
-from typing import Any, NamedTuple
+from dataclasses import dataclass
+from functools import partial
+from typing import TYPE_CHECKING, Any
 from weakref import WeakKeyDictionary, WeakSet
 
 from sqlalchemy import Connection, event
@@ -21,9 +26,12 @@ from sqlalchemy.exc import SQLAlchemyError
 from sqlalchemy.orm import Session, SessionTransaction
 
 from outbox.postgres import drivers
-from outbox.postgres.discarded import flask_in_request, has_unflushed_changes, writes_of
+from outbox.postgres.discarded import FIRST_ERROR_STATUS, flask_in_request, has_unflushed_changes, writes_of
 from outbox.postgres.session_connections import flushed_engines, listen, open_connections
-from outbox.postgres.sqlalchemy_endings import before_close
+from outbox.postgres.sqlalchemy_endings import before_close, has_committed
+
+if TYPE_CHECKING:
+    from flask import Response
 
 #: The attribute of ``flask.g`` with the Sessions that have held a call.
 _SESSIONS = "_consumer_sessions_with_calls"
@@ -33,12 +41,20 @@ _IS_READ_ONLY = "SELECT pg_catalog.current_setting('transaction_read_only') = 'o
 _by_session: WeakKeyDictionary[Session, _HeldCalls] = WeakKeyDictionary()
 
 
-class _Call(NamedTuple):
-    """A call, and the context in which it was made, which has its tenant and its trace."""
+@dataclass
+class _Call:
+    """A call, and the context in which it was made, which has its tenant and its trace.
+
+    Attributes:
+        follows_commit: Its Session had committed, and had not written since.
+        is_kept: It is made even if its Session's writes are discarded.
+    """
 
     join: Callable[[Session], None]
     commit_alone: Callable[[], None]
     context: Context
+    follows_commit: bool
+    is_kept: bool = False
 
 
 def hold(
@@ -57,7 +73,10 @@ def hold(
     if session not in _by_session:
         _by_session[session] = _HeldCalls(session)
     held = _by_session[session]
-    held.calls.append(_Call(join, commit_alone, copy_context()))
+    if not held.calls:
+        flask.after_this_request(partial(_end_view, session))
+    follows_commit = has_committed(session) and not may_have_written
+    held.calls.append(_Call(join, commit_alone, copy_context(), follows_commit))
     if may_have_written:
         held.suspected.update(open_connections(session))
 
@@ -72,6 +91,19 @@ def join_transaction(session: Session) -> None:
     drivers.flush(session)  # its listeners must not run in a call's context
     for call in calls:
         call.context.run(call.join, session)
+
+
+def _end_view(session: Session, response: Response) -> Response:
+    """Decide before the application's ``after_request`` functions, whose writes have nothing to do with the calls."""
+    if response.is_streamed and response.status_code < FIRST_ERROR_STATUS:  # its body may yet write
+        return response
+    held = _by_session[session]
+    has_failed = not session.is_active or any(map(drivers.has_failed, open_connections(session)))
+    if response.status_code < FIRST_ERROR_STATUS and not has_failed:
+        for call in held.calls:
+            call.is_kept = call.follows_commit
+    held.commit_unless_written(session)
+    return response
 
 
 def _end_request(_app: object, **_: object) -> None:
@@ -141,7 +173,7 @@ class _HeldCalls:
         if transaction.parent:
             return
         if self._has_written:
-            self.calls.clear()
+            self.calls = deque(call for call in self.calls if call.is_kept)
         self._has_written = False
         self.suspected.clear()
 

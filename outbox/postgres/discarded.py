@@ -23,7 +23,7 @@ if TYPE_CHECKING:
     from sqlalchemy import Connection, RootTransaction
     from sqlalchemy.orm import Session
 
-_FIRST_ERROR_STATUS = 400
+FIRST_ERROR_STATUS = 400
 #: Whether the transaction has written to our tables, and whether to others. A row lock, a sequence or a temporary
 #: table does not count.
 _WRITES = """
@@ -113,7 +113,7 @@ class _Guard:
             flask.after_this_request(self._note_response)
 
     def _note_response(self, response: Response) -> Response:
-        self._has_request_failed = response.status_code >= _FIRST_ERROR_STATUS
+        self._has_request_failed = response.status_code >= FIRST_ERROR_STATUS
         return response
 
     def __call__(self, owner: Session | Connection) -> None:

@@ -12,7 +12,7 @@ from sqlalchemy.orm import registry, scoped_session, sessionmaker
 
 from consumer import Consumer
 from consumer.testing import eager
-from outbox import InvalidEvent, SchemaError, context
+from outbox import InvalidEvent, context
 from outbox.envelope import decode_json
 from tests.support.drivers import dialect
 
@@ -180,6 +180,16 @@ CASES = [
     ("read delay update rollback change commit", 200, []),
     ("read delay rollback update abort", 409, []),
     ("change commit delay bad_update", 500, []),
+    ("change commit delay restate", 200, [2]),
+    ("change commit delay update", 200, [2]),
+    ("change commit delay bad_savepoint!", 200, [2]),
+    ("change commit delay restate commit", 200, [2]),
+    ("change commit delay restate abort", 409, []),
+    ("change commit delay restate rollback", 200, []),
+    ("change commit delay bad_update!", 200, []),
+    ("change commit delay spoil flush!", 200, []),
+    ("change commit update delay", 200, []),
+    ("delay change", 200, []),
 ]
 
 
@@ -204,8 +214,7 @@ def test_call_commits_in_the_transaction_of_the_write(shop, db):
 def test_request_fails_if_its_call_cannot_be_recorded_at_its_end(shop, db):
     db.execute("ALTER TABLE outbox RENAME TO moved")
     try:
-        with pytest.raises(SchemaError):  # the server responds with 500
-            shop.request("read delay")
+        assert shop.request("read delay") == 500
     finally:
         db.execute("ALTER TABLE moved RENAME TO outbox")
     assert (shop.request("change commit"), shop.calls()) == (200, [])
@@ -278,6 +287,16 @@ def test_teardown_may_commit(shop, steps, calls):
     shop.app.teardown_appcontext(lambda _: "abort" in steps or shop.session.commit())
     shop.request(steps)
     assert shop.calls() == calls
+
+
+@pytest.mark.parametrize("steps", ["change", "bad_update! rollback"])
+def test_hook_after_the_view_cannot_drop_its_call(shop, steps):
+    @shop.app.after_request
+    def after(response):
+        shop.perform(steps)
+        return response
+
+    assert (shop.request("delay"), shop.calls()) == (200, [0])
 
 
 def test_request_in_a_lasting_application_context_releases_its_call(shop):
