@@ -367,6 +367,18 @@ class ProcessedMessages(ConsumerQueries):
         """
         self._run(connection, statement, {"consumer": self.consumer, "ids": uuid_array(set(ids)), "outcome": outcome})
 
+    def forget(self, connection: Connection, ids: Iterable[uuid.UUID]) -> None:
+        """Delete ledger rows that this transaction has written, if its role may. Uses the primary key.
+
+        An application's role need not have that privilege, and an error would keep the event from finishing.
+        """
+        may_delete = """
+            SELECT 1 WHERE has_table_privilege(quote_ident(%(schema)s::text) || '.processed_messages', 'DELETE')
+        """
+        delete = "DELETE FROM {processed_messages} WHERE consumer = %(consumer)s AND event_id = ANY (%(ids)s::uuid[])"
+        if self._run(connection, may_delete, {"schema": self.schema}).fetchall():
+            self._run(connection, delete, {"consumer": self.consumer, "ids": uuid_array(set(ids))})
+
     def before(self, connection: Connection, ids: Sequence[uuid.UUID], time: datetime) -> set[uuid.UUID]:
         """Return those of the events that were processed before `time`. Uses the primary key."""
         statement = """

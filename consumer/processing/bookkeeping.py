@@ -182,6 +182,8 @@ class Bookkeeper:
             ids = [item.event.id for item in items if item.event]
             if ids:
                 self._ledger.processed.mark(raw, ids, name)
+        if skipped := self._replayable(having(IGNORED)):
+            self._ledger.processed.forget(raw, skipped)
         self._ledger.retries.schedule(raw, [item.next_retry for item in waiting if item.next_retry])
         self._ledger.dead_letters.insert(
             raw, [item.dead_letter for item in dead if item.dead_letter], self._lock_wait.seconds
@@ -189,6 +191,17 @@ class Bookkeeper:
         finished = [item.leased_retry for item in outcomes if item.leased_retry and item not in waiting]
         if finished:
             self._ledger.retries.delete(raw, finished)
+
+    def _replayable(self, ignored: Sequence[Item]) -> list[uuid.UUID]:
+        """Return the ignored events that have a ledger row only because they have waited. It would defeat a replay.
+
+        A job keeps its row, because schedules and unique calls read its outcome.
+        """
+        if self._consumer.has_queues:
+            return []
+        table = self._consumer.handler_table
+        events = [item.event for item in ignored if item.event]
+        return [event.id for event in events if not table.leaves_ledger_row(event.topic, event.type)]
 
 
 def select_handler(unit: Unit, outcomes: Mapping[Item, Outcome]) -> tuple[Registered | None, Unit]:

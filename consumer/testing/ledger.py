@@ -41,6 +41,10 @@ class MemoryProcessedMessages:
     def mark(self, _: object, ids: Iterable[uuid.UUID], outcome: str) -> None:
         self.outcomes |= dict.fromkeys(ids, outcome)
 
+    def forget(self, _: object, ids: Iterable[uuid.UUID]) -> None:
+        for event_id in ids:
+            del self.outcomes[event_id]
+
 
 class MemoryVersions:
     """The last applied version of each entity."""

@@ -382,7 +382,7 @@ def _ledger_steps(found: Trace, row: LedgerRow) -> Iterator[TraceStep]:
     elif row.outcome == "stale":
         yield _stale_step(found, row)
     elif row.outcome == "applied" and any(each.name == name and each.is_ignored for each in found.groups):
-        # A clone's ledger has the old consumer's rows, and a requeued event that is skipped also counts as applied.
+        # A clone's ledger has the old consumer's rows, and some skipped events keep a row, as under Order.NEXT.
         text = f"applied or skipped by {name}, which now ignores this type"
         yield TraceStep(row.processed_at, "consumer", text, consumer=name)
     elif row.outcome != "waiting":

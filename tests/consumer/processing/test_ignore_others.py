@@ -1,12 +1,15 @@
 """``ignore("*")`` skips the types that have no handler."""
 
+import uuid
 from dataclasses import replace
 
 import pytest
+import sqlalchemy
 
 from consumer import Consumer, Order
+from consumer.ledger.roles import HANDLING
 from consumer.operations.startup import log_handlers
-from consumer.processing.outcomes import APPLIED, DEAD, IGNORED, PARKED, RETRY
+from consumer.processing.outcomes import APPLIED, DEAD, DUPLICATE, IGNORED, PARKED, RETRY
 from consumer.processing.processor import Processor
 from consumer.testing import Rehearsal
 from outbox import Event, EventType
@@ -187,6 +190,43 @@ def test_event_is_skipped_once_no_worker_handles_it(bank, fleet):
     assert worker.process([delivery("b")]) == [PARKED]
     del fleet.reports[stopped]
     assert fleet.poll(worker) == [IGNORED]
+    assert bank.rows("TABLE message_failures") == []
+
+
+@pytest.mark.parametrize("order", [Order.ANY, Order.KEY])
+def test_retry_that_a_rollback_skips_can_be_replayed(bank, fleet, order):
+    paid = delivery("b", version=1)
+    faulty = fleet.start("a", "b", order=order, handler=lambda event, session: 1 / 0)
+    assert faulty.process([paid]) == [RETRY]
+    del fleet.reports[faulty]
+    assert bank.retry(fleet.start("a", order=order)) == [IGNORED]
+    assert bank.rows("TABLE processed_messages") == []
+    assert fleet.start("a", "b", order=order).process([paid, paid]) == [APPLIED, DUPLICATE]
+    assert fleet.applied == [1]
+
+
+def test_skipped_step_that_has_waited_keeps_its_ledger_row(bank, fleet):
+    worker = fleet.start("a", order=Order.NEXT)
+    assert worker.process([delivery("b", version=2), delivery("a", version=1)]) == [PARKED, APPLIED]
+    assert fleet.poll(worker) == [IGNORED]
+    assert bank.column("SELECT count(*) FROM processed_messages") == [2]
+
+
+def test_role_that_cannot_delete_ledger_rows_still_finishes_a_skipped_event(bank, fleet):
+    worker = fleet.start("a")
+    stopped = fleet.start("a", "b")
+    assert worker.process([delivery("b")]) == [PARKED]
+    del fleet.reports[stopped]
+    role = f"handling_{uuid.uuid4().hex}"
+    bank.connection.execute(f"CREATE ROLE {role}")
+    try:
+        for table, privileges in HANDLING.items():
+            bank.connection.execute(f"GRANT {privileges} ON {table} TO {role}")
+        engine = bank.engine()
+        sqlalchemy.event.listen(engine, "connect", lambda raw, _: (raw.execute(f"SET ROLE {role}"), raw.commit()))
+        assert bank.retry(Processor(consumer(topics=["bank"]), engine)) == [IGNORED]
+    finally:
+        bank.connection.execute(f"DROP OWNED BY {role}; DROP ROLE {role}")
     assert bank.rows("TABLE message_failures") == []
 
 
