@@ -12,6 +12,7 @@ from consumer.ledger.gaps import Gap, Gaps, list_gaps, pending_streams
 from consumer.ledger.operator.gap_reports import summarize_gap
 from consumer.operations.jobs import open_queues
 from outbox.cli.commands import Json, confirmed, reject_json_prompt
+from outbox.diagnostics.connections import open_transport
 from outbox.errors import SettingsError, TransportError
 from outbox.text.formatting import plain
 
@@ -83,8 +84,19 @@ def dismiss(
             raise typer.Abort
         dismissed = sum(gaps.dismiss(connection, gap) for gap in selected)
         if pending:
+            _withdraw_requests(name, [gap.stream for gap in selected if gap.state == "pending"])
             _report_pending(name, gaps.all(connection))
     typer.echo(json.dumps({"consumer": name, "dismissed": dismissed}) if as_json else f"gaps dismissed: {dismissed}")
+
+
+def _withdraw_requests(name: str, streams: list[str]) -> None:
+    """A relay would serve a request even though its gap is gone, and a worker would apply that page."""
+    try:
+        with open_transport(load_settings(None)) as router:
+            for stream in streams:
+                router.backfills.withdraw(name, stream)
+    except (SettingsError, TransportError) as error:
+        typer.echo(f"cannot withdraw the backfill's request, so some events may still be delivered: {error}", err=True)
 
 
 def _report_pending(name: str, gaps: list[Gap]) -> None:

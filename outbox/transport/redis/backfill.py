@@ -107,6 +107,10 @@ class BackfillChannel:
         """Store a request, replacing the consumer's previous one."""
         self._run(b"HSET", self._requests_key(stream), consumer, msgspec.msgpack.encode(request))
 
+    def withdraw(self, consumer: str, stream: str) -> None:
+        """Delete the consumer's request, unless a relay has already taken it."""
+        self._run(b"HDEL", self._requests_key(stream), consumer)
+
     def reply_to(self, consumer: str, stream: str, request: uuid.UUID) -> BackfillReply | None:
         """Return the reply to a request, if there is one."""
         (found,) = self._run(b"HMGET", self._replies_key(consumer, stream), unqualified(stream))

@@ -28,6 +28,7 @@ from outbox.store import Store
 from outbox.telemetry import OpenGaps
 from outbox.transport import streams_of
 from outbox.transport.redis import acl
+from outbox.transport.redis.backfill import BackfillRequest
 from outbox.transport.redis.usage import MemoryUsage, NodeMemory
 from tests.support import cached_cli, loop_clock
 from tests.support.backfill import BackfillHarness, handlers
@@ -295,6 +296,15 @@ def test_pending_gap_is_dismissed_only_on_request(site: BackfillHarness) -> None
         with pytest.raises(SettingsError):
             command("gaps", "dismiss", "ledger", "--yes", *arguments)
     assert command("gaps", "dismiss", "ledger", "--yes", "--pending")["dismissed"] == 1
+
+
+def test_dismissal_withdraws_the_request_that_a_relay_has_yet_to_serve(site: BackfillHarness) -> None:
+    site.open_gap(None, "restored")
+    channel = site.router.backfills
+    for name in ("ledger", "other"):
+        channel.send(name, TOPIC, BackfillRequest(id=uuid.uuid4(), mode="publish"))
+    command("gaps", "dismiss", "ledger", "--yes", "--pending")
+    assert list(channel.requests([TOPIC])) == [("other", TOPIC)]
 
 
 @pytest.mark.long
