@@ -162,11 +162,12 @@ def replay(
         recipients = f"consumer {group} only" if group else "all consumers"
         source = f" of outbox {transport.namespace.outbox}" if transport.namespace.outbox else ""
         typer.echo(f"{format_count(total, 'event')}{source} selected for replay to {recipients}", err=as_json)
+        lanes = replays.lane_counts(store, connection, settings)
         for found in chosen:
             streams = (
                 [replay_stream(found.topic, group)]
                 if group and not is_queue(found.topic)
-                else streams_of(found.topic, settings.lanes.get(found.topic, 1))
+                else streams_of(found.topic, lanes.get(found.topic, 1))
             )
             shown = streams[0] if len(streams) == 1 else f"{streams[0]} to {streams[-1]}"
             typer.echo(

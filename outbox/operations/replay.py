@@ -24,15 +24,16 @@ from itertools import groupby, islice
 from outbox import clock
 from outbox.defaults import EVENTS_PER_SECOND as EVENTS_PER_SECOND
 from outbox.envelope import is_queue
-from outbox.errors import RelayRefused, SettingsError, StreamUnusable, TransportError
+from outbox.errors import OtherOutbox, RelayRefused, SettingsError, StreamUnusable, TransportError
 from outbox.loggers import Logger
 from outbox.relay.recovery.lease import refusal_reason
 from outbox.relay.recovery.replay_writer import DatedRows, ReplayWriter, count_id
-from outbox.relay.streams import check_marker_owners
+from outbox.relay.streams import check_marker_owners, is_other_outbox
 from outbox.retry import Stop, retry_until_done
 from outbox.settings import RelaySettings
 from outbox.store import KEY, POSITION, TOPIC, Connection, Row, SelectionSummary, Store
-from outbox.transport import CONSUMER_NAME, Marker, Router, replay_stream, stream_of
+from outbox.transport import CONSUMER_NAME, Marker, Router, replay_stream, stream_of, topic_of
+from outbox.transport.naming import first_streams
 from outbox.transport.types import or_raise
 
 _log = Logger("outbox.replay")
@@ -165,6 +166,12 @@ def survey(store: Store, connection: Connection, selection: Selection) -> list[S
     return store.events.summarize(connection, _filter(store, connection, selection))
 
 
+def lane_counts(store: Store, connection: Connection, settings: RelaySettings) -> dict[str, int]:
+    """Return the topics' lane counts. The stored ones prevail, because an operator's shell may lack OUTBOX_LANES."""
+    heads = sorted(store.batches.heads(connection), key=lambda head: head.seq)
+    return {**settings.lanes, **{topic_of(head.stream): head.lanes for head in heads}}
+
+
 def _filter(
     store: Store, connection: Connection, selection: Selection, positions: list[int] | None = None
 ) -> dict[str, object]:
@@ -215,6 +222,7 @@ class _ReplayPublisher:
         self._stopping = stopping or Stop()
         self._writer = ReplayWriter(transport, settings)
         self._outbox = store.epochs.identity(connection)
+        self._lanes = lane_counts(store, connection, settings)
         self._due = 0.0
         self._waiting: str | None = None
         self._lengths: dict[str, tuple[int, float]] = {}  # length including later appends, and when it was read
@@ -252,7 +260,7 @@ class _ReplayPublisher:
         streams: dict[str, list[Row]] = {}
         for row in rows:
             topic = row[TOPIC]
-            lanes = self._settings.lanes.get(topic, 1)
+            lanes = self._lanes.get(topic, 1)
             dedicated = self._consumer if not is_queue(topic) else None
             stream = replay_stream(topic, dedicated) if dedicated else stream_of(topic, row[KEY], lanes)
             streams.setdefault(stream, []).append(row)
@@ -288,12 +296,19 @@ class _ReplayPublisher:
         """Wait for capacity and append the groups, removing each from the list. Return False if stopped first."""
         if not self._wait_for_capacity(stream):
             return False
+        self._check_owner(topic_of(stream))
         while groups:
             appended = self._append_some(stream, groups)
             length, read_at = self._lengths[stream]
             self._lengths[stream] = length + sum(len(group.rows) for group in groups[:appended]), read_at
             del groups[:appended]
         return True
+
+    def _check_owner(self, topic: str) -> None:
+        """Raise `OtherOutbox` if another outbox publishes the topic. A replay stream has no owner of its own."""
+        for owner in self._transport.owners(first_streams([topic])).values():
+            if is_other_outbox(or_raise(owner), self._outbox):
+                raise OtherOutbox
 
     def _append_some(self, stream: str, groups: list[DatedRows]) -> int:
         """Append at least the first group, retrying on marker conflicts, and return how many.

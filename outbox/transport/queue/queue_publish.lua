@@ -81,7 +81,9 @@ for _, run in ipairs(runs) do
 end
 
 local number = mode ~= 'enqueue' and mode ~= 'append' and string.match(ARGV[2], '^%d+:(%d+):') or '+inf'
-if #known > 0 and mode ~= 'enqueue' then call('HSET', metadata, 'lanes', ARGV[3], 'keep', ARGV[5]) end
+if #known > 0 and mode ~= 'enqueue' and mode ~= 'append' then  -- a replay's settings may differ from the relay's
+  call('HSET', metadata, 'lanes', ARGV[3], 'keep', ARGV[5])
+end
 if mode ~= 'enqueue' and #known == 0 then call('HSET', metadata, 'batch', ARGV[2]) end
 if damaged then  -- rebuild the counters and :batches from the remaining jobs
   for _, id in ipairs(call('ZRANGE', claims, 0, -1)) do

@@ -48,7 +48,8 @@ end
 if not last then  -- empty batch: create an empty stream, because a marker is invalid without one
   last, added = call('XADD', KEYS[1], 'MAXLEN', '0', '*', 'lost', ''), 1
 end
-local topic_fields = first and {'lanes', ARGV[3], 'keep', ARGV[5]} or {}
+-- Only a replay appends, and its settings may differ from the relay's.
+local topic_fields = first and ARGV[6] ~= 'append' and {'lanes', ARGV[3], 'keep', ARGV[5]} or {}
 local total = string.format('%d', added + entries)
 call('HSET', KEYS[2], 'batch', new_marker, 'last', last, 'added', total, unpack(topic_fields))
 if first and ARGV[8] ~= '0' then redis.pcall('XADD', LATE, last, 'first', first, 'delay', ARGV[8], 'mode', ARGV[6]) end

@@ -11,12 +11,13 @@ from itertools import combinations_with_replacement
 
 import pytest
 
+from outbox import Job, record
 from outbox.diagnostics.connections import opened
 from outbox.embedded import ValkeyServer
 from outbox.errors import OtherOutbox, SettingsError, TooLarge
 from outbox.operations.replay import EVENTS_PER_SECOND, Selection, replay, survey
 from outbox.store import Store
-from outbox.transport import replay_stream
+from outbox.transport import replay_stream, stream_of
 from tests.outbox.operations.stops import RecordedWaits
 from tests.support import loop_clock
 from tests.support.relay_harness import TOPIC, RelayHarness, drain
@@ -44,6 +45,40 @@ def test_rejects_a_stream_owned_by_another_outbox(harness: RelayHarness) -> None
     with pytest.raises(OtherOutbox):
         run_replay(harness)
     assert harness.ids() == ids
+
+
+@pytest.mark.parametrize("owned", [TOPIC, f"{TOPIC}:0"])
+def test_rejects_one_consumer_of_a_topic_owned_by_another_outbox(harness: RelayHarness, owned: str) -> None:
+    """A replay stream has no owner of its own, so staging's events would reach production's consumer."""
+    harness.write(3)
+    with opened(harness.settings()) as (_, _, transport):
+        transport.own([owned], "another")
+        with pytest.raises(OtherOutbox):
+            run_replay(harness, consumer="ledger")
+        assert transport.inspect(replay_stream(TOPIC, "ledger")).length == 0
+
+
+def test_uses_the_stored_lane_count(harness: RelayHarness) -> None:
+    """The operator's shell may lack the relay's OUTBOX_LANES."""
+    ids = harness.write(3, key="k")
+    drain(harness.relay(lanes={TOPIC: 4}))
+    run_replay(harness)
+    assert harness.ids(stream_of(TOPIC, "k", 4)) == ids * 2
+    assert harness.ids() == []
+
+
+@pytest.mark.parametrize("topic", [TOPIC, "queue/mail"])
+def test_keeps_the_retention_that_the_relay_has_stated(harness: RelayHarness, topic: str) -> None:
+    """A worker exits if that retention exceeds its ledger's."""
+    with harness.db.transaction():
+        if topic == TOPIC:
+            record(harness.db, harness.event())
+        else:
+            record(harness.db, Job(queue="mail", type="send", payload={}))
+    drain(harness.relay(retention_seconds=3600))
+    run_replay(harness)
+    with opened(harness.settings()) as (_, _, transport):
+        assert transport.info(topic).keep_seconds == 3600
 
 
 @pytest.mark.long
