@@ -20,7 +20,7 @@ from dataclasses import dataclass, field
 
 import psycopg
 
-from consumer.ledger import Connection, Operations, Selection
+from consumer.ledger import Connection, Operations, OrderingKey, Selection
 from consumer.ledger.operator.sequences import SequenceActions
 from consumer.ledger.session import read_committed, read_only_snapshot
 from outbox import clock
@@ -156,7 +156,8 @@ def requeue(
 
     Args:
         connection: In autocommit mode.
-        past_gap: Each key's first event (see `choose`) does not wait for missing versions.
+        past_gap: Each key's first event (see `choose`) does not wait for missing versions. A key is skipped if one of
+            those versions is a dead letter that was not chosen.
         restart_sequence: Apply the events whose versions were reused, and continue each key from them. Requires
             `choose` by version.
         dry_run: Count without changing anything.
@@ -165,6 +166,7 @@ def requeue(
     Raises:
         psycopg.Error: PostgreSQL is unavailable. Call `choose` again to resume.
     """
+    blocked_keys = set[OrderingKey]()  # a key can span pages
 
     def step(numbers: Sequence[int], first: Sequence[int]) -> Results:
         results: Results = dict.fromkeys(numbers, SkipReason.GONE)
@@ -186,13 +188,17 @@ def requeue(
             outcome = outcomes.get(event_id, "dead" if dry_run else None)
             if outcome != "dead":
                 results[wanted[event_id]] = _REASONS.get(outcome, SkipReason.DONE)
+        if past_gap:
+            blocked_keys.update(operations.actions.keys_behind_dead_letters(connection, first))
+            blocked = operations.actions.of_keys(connection, not_skipped(results), blocked_keys)
+            results |= dict.fromkeys(blocked, SkipReason.BLOCKED)
         restarts: Results = {}
         if restart_sequence:
             restarts = _restart_sequences(connection, operations, not_skipped(results), dry_run=dry_run)
             results |= restarts
-            refused = [event_id for event_id in restored if results[wanted[event_id]]]
-            if refused:
-                operations.actions.delete_ledger_rows(connection, refused, "waiting")
+        refused = [event_id for event_id in restored if results[wanted[event_id]]]
+        if refused:
+            operations.actions.delete_ledger_rows(connection, refused, "waiting")
         ready = not_skipped(results)
         if not dry_run:
             moved = operations.actions.requeue(connection, ready, first if past_gap else (), not_skipped(restarts))

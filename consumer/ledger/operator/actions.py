@@ -14,10 +14,11 @@ from __future__ import annotations
 
 import re
 import uuid
-from collections.abc import Iterable, Sequence
+from collections.abc import Container, Iterable, Sequence
 from typing import LiteralString, NamedTuple
 
 from consumer.ledger.admission import REPLACED_CALLS
+from consumer.ledger.key_backlog import OrderingKey
 from consumer.ledger.processed import cancellation_lock
 from consumer.ledger.statements import IS_RUNNING, Connection, ConsumerQueries, milliseconds, uuid_array
 from outbox.extension import ReplacedCall
@@ -30,6 +31,17 @@ _PRIORITY: LiteralString = """coalesce((
     SELECT encode(fields[n + 1], 'escape') FROM generate_series(1, cardinality(fields), 2) AS n
     WHERE starts_with(stream, 'queue/') AND fields[n] = 'priority' AND fields[n + 1] IN ('high', 'low') LIMIT 1
 ), 'normal')"""
+#: Whether the row ``own`` would skip a version whose event is a dead letter. Requeueing that would then find it stale.
+#: Uses dead_letters_key.
+PASSES_DEAD_LETTER: LiteralString = """EXISTS (
+    SELECT FROM {dead_letters} earlier
+    WHERE hashtextextended(earlier.key, 0) = hashtextextended(own.key, 0)
+        AND earlier.consumer = own.consumer AND earlier.topic = own.topic AND earlier.key = own.key
+        AND earlier.reason NOT IN ('lost', 'lost_applied', 'version_reused')
+        AND earlier.version < own.version AND earlier.version > coalesce((
+            SELECT version FROM {entity_versions} v
+            WHERE v.consumer = own.consumer AND v.topic = own.topic AND v.type = '' AND v.key = own.key), 0)
+)"""
 _UUID = re.compile(r"[0-9a-f]{8}-[0-9a-f]{4}-[0-9a-f]{4}-[0-9a-f]{4}-[0-9a-f]{12}")
 _SKIP_LOCKED = " FOR UPDATE SKIP LOCKED"
 #: The longest that a cancellation waits for another, and that it may be idle while workers wait for it.
@@ -118,6 +130,19 @@ class OperatorActions(ConsumerQueries):
         """Return whether a worker has taken an event from message_failures. Uses message_failures_event."""
         statement = f"SELECT 1 FROM {{message_failures}} f WHERE consumer = %s AND event_id = %s AND {IS_RUNNING}"
         return bool(self._run(connection, statement, (self.consumer, event_id)).fetchone())
+
+    def keys_behind_dead_letters(self, connection: Connection, numbers: Sequence[int]) -> set[OrderingKey]:
+        """Return the keys of those dead letters that would skip another dead letter's version."""
+        statement = (
+            f"SELECT topic, key FROM {{dead_letters}} own WHERE id = ANY (%s::bigint[]) AND {PASSES_DEAD_LETTER}"
+        )
+        return set(self._run(connection, statement, (list(numbers),)))
+
+    def of_keys(self, connection: Connection, numbers: Sequence[int], keys: Container[OrderingKey]) -> list[int]:
+        """Return those of the dead letters that have a version and one of the keys. Uses the primary key."""
+        statement = "SELECT id, topic, key FROM {dead_letters} WHERE id = ANY (%s::bigint[]) AND version IS NOT NULL"
+        rows = self._run(connection, statement, (list(numbers),))
+        return [number for number, topic, key in rows if (topic, key) in keys]
 
     def requeue(
         self, connection: Connection, numbers: Sequence[int], past_gap: Sequence[int], forced: Sequence[int] = ()

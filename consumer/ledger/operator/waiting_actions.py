@@ -20,6 +20,7 @@ from datetime import datetime
 from typing import LiteralString, NamedTuple
 
 from consumer.ledger.dead_letters import GIVEN_UP
+from consumer.ledger.operator.actions import PASSES_DEAD_LETTER
 from consumer.ledger.operator.selection import IS_BLOCKED
 from consumer.ledger.statements import Connection, ConsumerQueries
 
@@ -74,12 +75,16 @@ class WaitingActions(ConsumerQueries):
         self._run(connection, statement, (list(numbers),))
 
     def skip_gap(self, connection: Connection, numbers: Sequence[int]) -> set[int]:
-        """Let locked rows run without their missing versions, unless a lower one is waiting. Return those changed."""
-        statement = """
-            UPDATE {message_failures} f SET past_gap = true, lease = NULL, next_attempt_at = clock_timestamp()
-            WHERE id = ANY (%s::bigint[]) AND reason = 'gap' AND NOT EXISTS (
-                SELECT FROM {message_failures} w
-                WHERE w.consumer = f.consumer AND w.topic = f.topic AND w.key = f.key AND w.version < f.version)
+        """Let locked rows run without their missing versions, unless a lower one is waiting or a dead letter.
+
+        Returns:
+            The numbers of the rows changed.
+        """
+        statement = f"""
+            UPDATE {{message_failures}} own SET past_gap = true, lease = NULL, next_attempt_at = clock_timestamp()
+            WHERE id = ANY (%s::bigint[]) AND reason = 'gap' AND NOT {PASSES_DEAD_LETTER} AND NOT EXISTS (
+                SELECT FROM {{message_failures}} w
+                WHERE w.consumer = own.consumer AND w.topic = own.topic AND w.key = own.key AND w.version < own.version)
             RETURNING id
         """
         return {number for (number,) in self._run(connection, statement, (list(numbers),))}

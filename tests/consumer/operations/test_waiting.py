@@ -20,7 +20,8 @@ from consumer.cli import app
 from consumer.ledger import Ledger, Operations, Selection
 from consumer.ledger.operator.waiting_actions import WaitingActions
 from consumer.operations import dead_letters
-from consumer.operations.waiting import give_up
+from consumer.operations.dead_letters import Progress, SkipReason, choose
+from consumer.operations.waiting import give_up, skip_gap
 from consumer.processing.processor import Processor
 from consumer.worker import Worker
 from tests.support.cached_cli import invoke
@@ -161,6 +162,45 @@ def test_versions_block_their_keys_until_they_are_skipped(till: Till, database: 
     till.command("dead requeue", "--key", "A", "--past-gap")
     till.work()
     assert (database.effects, [key for key, *_ in till.blocked()]) == (3, ["B"])
+
+
+@pytest.mark.long
+def test_past_gap_does_not_skip_a_dead_letter(till: Till, database: Database, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Requeueing that dead letter afterwards would delete it without applying it."""
+    monkeypatch.setattr(dead_letters, "_PAGE", 1)
+    for key in "AB":
+        till.receive(entry("numbered", BAD, subject=key, version=1))
+        till.receive(*(entry("numbered", subject=key, version=n) for n in (2, 3)))
+    till.command("give-up", "--all")
+    till.command("give-up", "--reason", "missing_version")
+    till.command("dead discard", "--key", "A", "--error", "ConnectionError")
+    successors = ("--error", "given_up", "--past-gap")
+    assert till.command("dead requeue", *successors, "--dry-run", code=3)["would_be_requeued"] == 2
+    report = till.command("dead requeue", *successors, code=3)
+    assert (report["requeued"], report["kept"]["blocked"]["count"]) == (2, 2)
+    till.work()
+    assert database.effects == 2
+    till.is_broken = False
+    till.command("dead requeue", "--key", "B", "--past-gap")
+    till.work()
+    assert database.effects == 5
+
+
+def test_a_release_does_not_skip_a_dead_letter(till: Till, database: Database) -> None:
+    """Version 1 is missing, version 2 has stopped waiting for it, and version 3 still waits."""
+    operations = Operations(NAME)
+
+    def release() -> Progress:
+        chosen = choose(database.connection, operations, Selection(), waiting=True)
+        return list(skip_gap(database.connection, operations, chosen))[-1]
+
+    till.receive(entry("numbered", version=2))
+    till.command("give-up", "--reason", "missing_version")
+    till.receive(entry("numbered", version=3))
+    assert release().kept == {SkipReason.BLOCKED: 1}
+    till.command("dead discard", "--all")
+    assert release().done == 1
+    assert till.work() == [APPLIED]
 
 
 @pytest.mark.usefixtures("impatient")
