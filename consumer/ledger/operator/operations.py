@@ -160,8 +160,10 @@ class Operations(ConsumerQueries):
         else:
             is_first = "false"
             order = "id"
+        # A cursor is planned for its first rows. Without OFFSET, it can scan the primary key to avoid the sort.
         statement = f"""
-            SELECT id, {is_first} FROM (SELECT id, {TOPIC} AS topic, key, version {rows}) selected ORDER BY {order}
+            SELECT id, {is_first} FROM (SELECT id, {TOPIC} AS topic, key, version {rows} OFFSET 0) selected
+            ORDER BY {order}
         """
         yield from self._iterate(connection, "numbers", statement, parameters)
 

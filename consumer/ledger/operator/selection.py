@@ -194,7 +194,8 @@ def where_clause(
     if selection.type is not None:
         clauses.append("type = %(type)s")
     if selection.key is not None:
-        clauses.append("key = %(key)s")
+        # The hash selects dead_letters_key or, if blocked events are excluded, message_failures_key.
+        clauses.append("hashtextextended(key, 0) = hashtextextended(%(key)s, 0) AND key = %(key)s")
     if selection.context:
         clauses.append(MATCHES_CONTEXT)
     if selection.since is not None:
