@@ -158,7 +158,7 @@ class JobAdmin:
         return SettingsError(f"there is no {kind} {name!r}{hint}{similar}; see: outbox queues")
 
     def jobs(self, queue: str, status: str, type: str | None = None) -> Iterator[ListedJob]:
-        """Yield the jobs with a status and, if given, a type.
+        """Yield the jobs with a status and, if given, a type. Jobs selected by type may lack their payloads.
 
         Raises:
             TransportError: Redis is required and unavailable.
@@ -175,6 +175,20 @@ class JobAdmin:
                     yield job
             seen.update(job.id for job in page)
             after += _PAGE
+            # Pages include the payloads, so they suit only a common type. A scan costs far less per job.
+            if type is not None and not matching and status in ("ready", "delayed"):
+                yield from self._scan_for_type(queue, status, type, seen)
+                return
+
+    def _scan_for_type(self, queue: str, status: str, type: str, seen: Collection[uuid.UUID]) -> Iterator[JobState]:
+        """Yield the queued jobs of a type that are not in `seen`, without the fields that may be large."""
+        ids = [job_id for job_id, its_type in self.lists.bulk.types(queue, status).items() if its_type == type]
+        for first in range(0, len(ids), _PAGE):
+            page = ids[first : first + _PAGE]
+            outdated = self.outdated(queue, status, page)
+            for job in self.lists.bulk.states(queue, page):
+                if job.status == status and job.id not in seen and str(job.id) not in outdated:
+                    yield job
 
     def stored_jobs(self, queue: str, status: str, selection: Selection) -> Iterator[tuple[str, str, FailedMessage]]:
         """Yield the selected jobs with a `STORED` status, by consumer and then by number."""
@@ -197,7 +211,7 @@ class JobAdmin:
 
         In a queue without a consumer they stay listed, because only another cancellation removes them.
         """
-        if status not in ("ready", "delayed") or not self.owners[queue]:
+        if status not in ("ready", "delayed") or not self.owners[queue] or not ids:
             return ()
         outdated = set(self.outcomes(queue, ids))
         calls = Operations(self.ledger_name(queue), self.schema).actions.replaced_calls(self.connection, ids)

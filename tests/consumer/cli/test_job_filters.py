@@ -7,6 +7,7 @@ import threading
 import uuid
 from concurrent.futures import ThreadPoolExecutor
 from datetime import timedelta
+from unittest import mock
 
 import psycopg
 import pytest
@@ -16,6 +17,7 @@ from consumer.cli import app as consumer_app
 from consumer.ledger.operator.actions import OperatorActions
 from outbox import Job
 from outbox.errors import TransportUnavailable
+from outbox.transport import ListTransport
 from outbox.transport.queue.bulk import BulkJobs
 from tests.support.job_commands import drain_queue, mailer
 from tests.support.waiting import eventually
@@ -200,3 +202,26 @@ def test_a_wrong_filter_cancels_nothing(jobs, worker, arguments, message):
     result = jobs.run(consumer_app, "jobs", "cancel", "mailer", *arguments)
     assert message in result.output + str(result.exception)
     assert counts(jobs) == {("ready", "survey"): 2}
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("run_at", [None, timedelta(days=1)], ids=["ready", "delayed"])
+def test_listing_a_rare_task_does_not_page_through_the_other_jobs(jobs, worker, monkeypatch, run_at):
+    monkeypatch.setattr("consumer.operations.jobs.lookup._PAGE", 2)
+    status = "delayed" if run_at else "ready"
+    for _ in range(5):
+        surveys(jobs, 1, run_at=run_at)
+        jobs.lists.enqueue([Job(queue="mail", type="send", payload={}, run_at=run_at) for _ in range(10)])
+    expected = [job for job in jobs.json("list", "mail", "--status", status) if job["type"] == "survey"]
+    with psycopg.connect(jobs.environment["DATABASE_URL"]) as connection:  # as after Redis has lost a cancellation
+        statement = "INSERT INTO processed_messages (consumer, event_id, outcome) VALUES ('mailer', %s, 'cancelled')"
+        connection.execute(statement, (expected.pop(2)["id"],))
+    pages = mock.create_autospec(ListTransport.jobs, side_effect=ListTransport.jobs)
+    monkeypatch.setattr(ListTransport, "jobs", pages)
+    scans = mock.create_autospec(BulkJobs.types, side_effect=BulkJobs.types)
+    monkeypatch.setattr(BulkJobs, "types", scans)
+
+    assert jobs.json("list", "mail", "--status", status, "--type", "survey") == expected
+    assert (len(expected), pages.call_count, scans.call_count) == (4, 2, 1)
+    assert len(jobs.json("list", "mail", "--status", status, "--type", "send", "--limit", "20")) == 20
+    assert scans.call_count == 1  # a common task needs no scan
