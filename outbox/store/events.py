@@ -162,12 +162,20 @@ class EventQueries:
         return {event_id for (event_id,) in connection.execute(self._sql(query), (list(ids), after), prepare=False)}
 
     def unacknowledged_jobs(
-        self, connection: Connection, topic: str, type: str | None, recorded_by: datetime | None
+        self,
+        connection: Connection,
+        topic: str,
+        type: str | None,
+        recorded_by: datetime | None,
+        ids: Sequence[uuid.UUID] = (),
     ) -> list[tuple[str, str, str | None]]:
         """Return the ID, type and `Recorded.run_at` of each job that the relay would publish to an empty Redis.
 
         One statement reads both tables, because jobs move between them. Scans outbox_xid from the queue's first
         unacknowledged batch, and the queue's range of outbox_delayed_pkey.
+
+        Args:
+            ids: If there are any, return only these jobs, and probe outbox_delayed_pkey for each.
         """
         start = self._first_unacknowledged(connection, topic)
         query = self._sql("""
@@ -181,9 +189,11 @@ class EventQueries:
             ) job
             WHERE topic = %(topic)s AND (%(type)s::text IS NULL OR type = %(type)s)
               AND (%(recorded_by)s::timestamptz IS NULL OR created_at <= %(recorded_by)s)
+              AND (%(ids)s::uuid[] IS NULL OR event_id = ANY (%(ids)s))
         """)
         window = {"prev": start.prev, "snap": start.snap, "after": start.after}
-        return connection.execute(query, window | {"topic": topic, "type": type, "recorded_by": recorded_by}).fetchall()
+        wanted = {"topic": topic, "type": type, "recorded_by": recorded_by, "ids": list(ids) or None}
+        return connection.execute(query, window | wanted, prepare=False).fetchall()  # the plan depends on `ids`
 
     def _first_unacknowledged(self, connection: Connection, stream: str) -> Window:
         """Return a window that starts at or before the stream's first unacknowledged event."""

@@ -7,7 +7,8 @@ from __future__ import annotations
 
 import uuid
 from collections import Counter
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
+from contextlib import suppress
 from dataclasses import dataclass
 from datetime import UTC, datetime
 from typing import Final
@@ -121,6 +122,7 @@ def select(
     """Return the matching jobs in the outbox, in Redis and among the retries.
 
     They are read in the order in which a job passes through them, so a job that moves meanwhile is found once.
+    If the filter has IDs, the queue is not scanned.
 
     Args:
         outbox: By default, ``OUTBOX_SCHEMA`` in the consumer's database.
@@ -128,15 +130,21 @@ def select(
     Raises:
         TransportError: Redis is required and unavailable.
     """
+    ids = _well_formed(wanted.ids)
+    if wanted.ids and not ids:
+        return SelectedJobs(queue, {}, Counter(), 0, [], None)
     recorded = OutboxJobs({})
     if statuses := [each for each in ("delayed", "ready") if each in wanted.statuses]:
         connection, store = outbox or (admin.connection, Store(configured_schema("OUTBOX_SCHEMA")))
-        recorded = read_outbox(connection, store, admin.lists, queue, wanted.type, wanted.recorded_by)
+        recorded = read_outbox(connection, store, admin.lists, queue, wanted.type, wanted.recorded_by, ids)
     found: dict[str, tuple[str, str]] = {}
     # A job that has become ready since the confirmation was not counted among the ready ones.
     ready_by_ms = None if "delayed" in statuses else wanted.added_by_ms
     for status in statuses:
-        types = admin.lists.bulk.types(queue, status, wanted.added_by_ms, ready_by_ms)
+        if ids:
+            types = admin.lists.bulk.types_among(queue, status, list(map(str, ids)), wanted.added_by_ms, ready_by_ms)
+        else:
+            types = admin.lists.bulk.types(queue, status, wanted.added_by_ms, ready_by_ms)
         found.update((job_id, (type, status)) for job_id, type in types.items() if wanted.type in (None, type))
     outcomes = admin.outcomes(queue, found.keys() | recorded.jobs.keys())
     leftovers = [job_id for job_id in found if JOB_STATUS.get(outcomes.get(job_id)) == "cancelled"]
@@ -148,16 +156,24 @@ def select(
     jobs = {job_id: (consumer, *job) for job_id, job in found.items() if job_id not in outcomes}
     through = 0
     if "waiting" in wanted.statuses:
-        selection = Selection(type=wanted.type, through=wanted.through)
+        selection = Selection(events=ids, type=wanted.type, through=wanted.through)
         for status, consumer, row in admin.stored_jobs(queue, "waiting", selection):
             jobs[str(row.event_id)] = consumer, row.type or "", status
             through = max(through, row.number)
     selected = SelectedJobs(queue, {}, Counter(), through, leftovers, None if wanted.ids else recorded.warning)
     for job_id, (consumer, type, status) in jobs.items():
-        if status in wanted.statuses and (not wanted.ids or job_id in wanted.ids):
+        if status in wanted.statuses:
             selected.ids.setdefault(consumer, []).append(job_id)
             selected.counts[type, status] += 1
     return selected
+
+
+def _well_formed(texts: Iterable[str]) -> tuple[uuid.UUID, ...]:
+    ids = []
+    for text in texts:
+        with suppress(ValueError):  # it matches no job
+            ids.append(uuid.UUID(text))
+    return tuple(ids)
 
 
 def _with_status_in_redis(

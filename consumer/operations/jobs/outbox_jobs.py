@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import uuid
+from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from datetime import UTC, datetime
@@ -30,16 +32,25 @@ class OutboxJobs:
 
 
 def read_outbox(
-    connection: Connection, store: Store, lists: ListTransport, queue: str, type: str | None, until: datetime | None
+    connection: Connection,
+    store: Store,
+    lists: ListTransport,
+    queue: str,
+    type: str | None,
+    until: datetime | None,
+    ids: Sequence[uuid.UUID] = (),
 ) -> OutboxJobs:
     """Return the jobs that were recorded by `until`, with the status that they had or would have had then.
+
+    Args:
+        ids: If there are any, return only these jobs.
 
     Raises:
         TransportError: Redis is unavailable.
     """
     topic = QUEUE_PREFIX + queue
     try:
-        rows = store.events.unacknowledged_jobs(connection, topic, type, until)
+        rows = store.events.unacknowledged_jobs(connection, topic, type, until, ids)
         own_stream = store.names.namespace(connection).qualify(topic)
         identity = store.epochs.identity(connection)
     except (errors.UndefinedTable, errors.InsufficientPrivilege) as error:

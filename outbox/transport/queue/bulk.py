@@ -64,6 +64,19 @@ class BulkJobs:
                     types.update(chunk)
         return types
 
+    def types_among(
+        self, queue: str, status: str, ids: Sequence[str], added_by_ms: int | None, ready_by_ms: int | None
+    ) -> dict[str, str]:
+        """Like `types`, but read only the jobs with these IDs."""
+        bounds = ["" if bound is None else bound for bound in (added_by_ms, ready_by_ms)]
+        types: dict[str, str] = {}
+        for stream in self.streams(queue):
+            for first in range(0, len(ids), _SCAN_JOBS):
+                arguments = status, "", 0, 0, *bounds, *ids[first : first + _SCAN_JOBS]
+                _, found, names = self._scripts.on_queue(stream, INSPECT, "types", *arguments)
+                types.update(zip(_parse(found), _parse(names), strict=True))
+        return types
+
     def states(self, queue: str, ids: Sequence[str]) -> list[JobState]:
         """Return the known jobs among up to 500 `ids`. They lack the result, and the fields that may be large."""
         states = {}

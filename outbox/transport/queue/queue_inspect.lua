@@ -16,7 +16,7 @@
 -- 'types'  ARGV[2] status, ARGV[3] priority of ready jobs, ARGV[4] offset from the tail, ARGV[5] limit, ARGV[6] latest
 --          enqueue time, ARGV[7] latest promotion (each '' for any). The offset and limit apply only to ready
 --          and delayed jobs. Returns {1 if there may be more, IDs, their types}, as JSON arrays ({} if empty), which
---          clients parse fastest.
+--          clients parse fastest. If ARGV[8…] are IDs, it reads only those jobs, and ignores ARGV[3] to ARGV[5].
 
 local n, time = sizes(), clock()
 
@@ -32,10 +32,11 @@ end
 if ARGV[1] == 'types' then
   local status, last, limit = ARGV[2], -1 - ARGV[4], tonumber(ARGV[5])
   local added_by, ready_by = tonumber(ARGV[6]), tonumber(ARGV[7])
-  local chunk = status == 'ready' and call('LRANGE', list_of(ARGV[3]), last - limit + 1, last)
-    or status == 'delayed' and call('ZRANGE', delayed, last - limit + 1, last)
+  local named = #ARGV > 7 and {unpack(ARGV, 8)}
+  local chunk = not named and (status == 'ready' and call('LRANGE', list_of(ARGV[3]), last - limit + 1, last)
+    or status == 'delayed' and call('ZRANGE', delayed, last - limit + 1, last))
   local ids, types, count, pcall = {}, {}, 0, redis.pcall
-  for _, id in ipairs(chunk or unqueued(status)) do  -- runs for every job of a backlog, so it avoids function calls
+  for _, id in ipairs(named or chunk or unqueued(status)) do  -- runs for every job of a backlog, so it avoids calls
     local found = pcall('HMGET', job .. id, ':status', ':added', 'type', ':due', ':since', ':by')
     -- A delayed job stays so until a worker promotes it. Once it has been claimed, ':since' no longer says when.
     local promoted = tonumber(found[4]) and tonumber(found[6] and found[4] or found[5])

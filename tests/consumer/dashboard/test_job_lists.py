@@ -7,14 +7,18 @@ import os
 import re
 from contextlib import ExitStack, closing
 from datetime import timedelta
+from unittest import mock
 
+import psycopg
 import pytest
 
 from consumer import Consumer, Reject, Retry
 from consumer.dashboard import jobs as job_pages
+from consumer.operations.jobs import JobAdmin
 from consumer.settings import ConsumerSettings
 from consumer.worker import Worker
-from outbox import Job, jobs
+from outbox import Job, jobs, record
+from outbox.transport.queue.bulk import BulkJobs
 from tests.support.browser import PHONE, open_page, serve
 from tests.support.browser import browser as browser
 from tests.support.dashboard import client, csrf_field, log_in
@@ -165,6 +169,38 @@ def test_cancellation_continues_after_the_time_limit(mailer, monkeypatch):
         page = browser.post("/jobs/mail/cancel", data=form(page), follow_redirects=True)
         assert expected in page.text
     assert list(map(mailer.status, ids)) == ["cancelled", "cancelled", "ready", "cancelled"]
+
+
+@pytest.mark.long
+def test_cancelling_selected_jobs_reads_no_other_job(mailer, monkeypatch):
+    waiting = mailer.enqueue("unknown", "unknown")
+    mailer.run_until(lambda: set(map(mailer.status, waiting)) == {"waiting"})
+    ready = mailer.enqueue("a", "a")
+    delayed = mailer.enqueue("a", "a", run_at=timedelta(days=1))
+    with psycopg.connect(mailer.servers[0]) as connection:
+        unpublished = [Job(queue="mail", type="a", payload={}) for _ in range(2)]
+        record(connection, *unpublished)
+    chosen = {waiting[0], ready[0], delayed[0], str(unpublished[0].id)}
+    browser = mailer.client()
+    monkeypatch.setattr(BulkJobs, "types", mock.Mock(side_effect=AssertionError("scanned the queue")))
+    outcomes = mock.create_autospec(JobAdmin.outcomes, side_effect=JobAdmin.outcomes)
+    monkeypatch.setattr(JobAdmin, "outcomes", outcomes)
+
+    page = browser.get("/jobs/mail/cancel", query_string={"id": [*chosen, "malformed"]})
+    assert "Cancel 4 jobs" in page.text
+    assert browser.post("/jobs/mail/cancel", data=form(page)).status_code == 303
+    assert {job_id for call in outcomes.call_args_list for job_id in call.args[2]} == chosen - {waiting[0]}
+    with psycopg.connect(mailer.servers[0]) as connection:
+        cancelled = connection.execute("SELECT event_id::text FROM processed_messages WHERE outcome = 'cancelled'")
+        assert {job_id for (job_id,) in cancelled} == chosen
+
+
+@pytest.mark.long
+def test_a_selection_of_malformed_ids_is_not_the_whole_list(mailer):
+    mailer.enqueue("a")
+    browser = mailer.client()
+    assert "Cancel 1 job" in browser.get("/jobs/mail/cancel").text
+    assert "Cancel 1 job" not in browser.get("/jobs/mail/cancel?id=malformed").text
 
 
 @pytest.mark.long
