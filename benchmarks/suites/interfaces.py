@@ -1,7 +1,7 @@
 """Time each command, dashboard page and Python call on a small and a large site.
 
-The sites are measured one after the other, each on its own servers. A command or page runs once, with cold caches in
-the library and warm ones in PostgreSQL. A command's time includes the start of its interpreter. Requires Linux.
+The sites are measured one after the other, each on its own servers. A command or page is timed once, with cold caches
+in the library and warm ones in PostgreSQL. A command's time includes the start of its interpreter. Requires Linux.
 """
 
 from __future__ import annotations
@@ -14,6 +14,7 @@ import subprocess
 import sys
 import tempfile
 import time
+import tracemalloc
 import uuid
 from collections.abc import Callable, Iterator
 from contextlib import chdir
@@ -35,6 +36,25 @@ SMALL = Size(events=1_000, topics=1)
 _APPLICATION = "benchmarks.workload.history"
 #: The sites have dead letters and parked events, which these commands report as problems.
 _EXIT_CODES = {"outbox status --check": 1, "outbox doctor": 1, "consumer doctor {billing}": 1}
+#: The commands and pages that have no row, with the reason. A test compares the lists with the product.
+NOT_TIMED = {
+    "other suites time it": (
+        "outbox relay",
+        "outbox record-rows",
+        "consumer run",
+        "consumer clone",
+        "consumer resync",
+    ),
+    "it runs until it is stopped": ("outbox dev", "outbox dashboard", "outbox top"),
+    "the sites lack what it acts on": (
+        "outbox retire",
+        "consumer adopt",
+        "consumer forget",
+        "consumer gaps dismiss",
+        "consumer jobs requeue",
+    ),
+    "it reads no data": ("/static/<path:filename>",),
+}
 #: These run beside the workers. The later ones change the site.
 COMMANDS = (
     "outbox migrate",
@@ -65,6 +85,7 @@ COMMANDS = (
     "consumer dead export billing",
     "consumer jobs list mail",
     "consumer jobs list mail --counts",
+    "consumer jobs list mail --type absent",
     "consumer jobs show mail {job}",
     "consumer pause billing",
     "consumer resume billing",
@@ -76,6 +97,7 @@ CHANGING_COMMANDS = (
     "consumer jobs cancel mailer {job}",
     "consumer jobs cancel mailer --queue mail --yes",
     "consumer dead requeue billing --id {id} --yes",
+    "consumer retry billing --key {key} --yes",
     "consumer retry billing --all --yes",
     "consumer give-up billing --all --yes",
     "consumer dead discard billing --topic {topic} --yes",
@@ -102,7 +124,9 @@ PAGES = (
     "/jobs/",
     "/jobs/mail/",
     "/jobs/mail/{job}",
+    "/jobs/mail/{job}/cancel",
     "/jobs/mail/cancel",
+    "/jobs/mail/cancel?id={job}",
     "/event?id={id}",
     "/event?key={key}",
     "/event?context=correlationid={request}",
@@ -112,10 +136,10 @@ _REPETITIONS = 200
 
 
 class Cost(NamedTuple):
-    """`memory_bytes` is the peak resident memory of a command, and 0 for anything else."""
+    """`memory_bytes` is the peak resident memory of a command, or the peak of what a page or a call allocates."""
 
     seconds: float
-    memory_bytes: int = 0
+    memory_bytes: int
 
 
 def measure(size: Size) -> dict[str, Cost]:
@@ -158,14 +182,28 @@ def _run(site: Site, command: str) -> Cost:
 
 
 def _get(site: Site, page: str) -> Cost:
-    """Request a page from a new dashboard, which has cached nothing."""
-    client = Client(wsgi_app(secret_key=secrets.token_urlsafe(32), authorize=lambda _: "write:payloads"))
+    """Request a page from two new dashboards, which have cached nothing: one for its time and one for its memory."""
+    timed, traced = (
+        Client(wsgi_app(secret_key=secrets.token_urlsafe(32), authorize=lambda _: "write:payloads")) for _ in range(2)
+    )
+    url = page.format(**site.names)
     started = time.perf_counter()
-    response = client.get(page.format(**site.names), follow_redirects=True)
+    response = timed.get(url, follow_redirects=True)
     seconds = time.perf_counter() - started
     if response.status_code != 200:
         raise Unavailable(f"{page} has the status {response.status}")
-    return Cost(seconds)
+    return Cost(seconds, _peak_allocation(lambda: traced.get(url, follow_redirects=True)))
+
+
+def _peak_allocation(call: Callable[[], object]) -> int:
+    """Return the peak bytes that Python allocates during a call. Tracing slows the call, so it must not be timed."""
+    tracemalloc.start()
+    try:
+        call()
+        _, peak = tracemalloc.get_traced_memory()
+    finally:
+        tracemalloc.stop()
+    return peak
 
 
 def _calls(site: Site) -> dict[str, Callable[[], object]]:
@@ -194,7 +232,8 @@ def _repeat(call: Callable[[], object]) -> Cost:
     started = time.perf_counter()
     for _ in range(_REPETITIONS):
         call()
-    return Cost((time.perf_counter() - started) / _REPETITIONS)
+    seconds = (time.perf_counter() - started) / _REPETITIONS
+    return Cost(seconds, _peak_allocation(call))
 
 
 def table(small: dict[str, Cost], large: dict[str, Cost]) -> Iterator[str]:
@@ -204,9 +243,15 @@ def table(small: dict[str, Cost], large: dict[str, Cost]) -> Iterator[str]:
     for name, cost in large.items():
         base = small[name]
         label = name.replace(" --yes", "").replace("{", "<").replace("}", ">")
-        memory = f"{base.memory_bytes >> 20} and {cost.memory_bytes >> 20} MiB" if cost.memory_bytes else ""
+        memory = f"{_size(base.memory_bytes)} and {_size(cost.memory_bytes)}"
         ratio = cost.seconds / base.seconds
         yield f"| `{label}` | {_duration(base.seconds)} | {_duration(cost.seconds)} | {ratio:.1f} | {memory} |"
+
+
+def _size(size_bytes: int) -> str:
+    if size_bytes < 2**20:
+        return f"{size_bytes / 2**10:.0f} KiB"
+    return f"{size_bytes / 2**20:.0f} MiB"
 
 
 def _duration(seconds: float) -> str:

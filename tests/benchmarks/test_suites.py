@@ -167,7 +167,7 @@ def test_interfaces_times_each_operation():
     costs = interfaces.measure(interfaces.SMALL)
     _, _, *rows = interfaces.table(costs, costs)
     assert len(rows) > len(interfaces.COMMANDS + interfaces.CHANGING_COMMANDS + interfaces.PAGES)
-    assert all(costs[command].memory_bytes for command in interfaces.COMMANDS)
+    assert all(cost.memory_bytes for cost in costs.values())
 
 
 def test_bulk_memory_measures_the_peak_at_two_sizes(bench: Bench) -> None:
