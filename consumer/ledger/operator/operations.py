@@ -33,11 +33,12 @@ from consumer.ledger.statements import Connection, ConsumerQueries, qualify, uui
 from outbox.envelope import QUEUE_PREFIX
 from outbox.text.counts import LowerBound
 
-#: A replaced unique call keeps its row only for monitoring; see `consumer.ledger.admission`.
-_IS_NOT_REPLACED: LiteralString = """(
+#: A replaced unique call keeps its row only for monitoring; see `consumer.ledger.admission`. Only a job can be
+#: replaced, so an event's row needs no lookup in the ledger.
+_IS_NOT_REPLACED: LiteralString = """(NOT starts_with(topic, 'queue/') OR (
     SELECT outcome FROM {processed_messages} p
     WHERE p.consumer = message_failures.consumer AND p.event_id = message_failures.event_id
-) IS DISTINCT FROM 'stale'"""
+) IS DISTINCT FROM 'stale')"""
 #: Parked events that `Operations.blocked_keys` reads.
 _COUNTED_ROWS = 200_000
 _DEAD_COLUMNS = f"""
