@@ -30,7 +30,7 @@ import hashlib
 import json
 from collections.abc import Mapping
 from datetime import datetime, timedelta
-from typing import Final
+from typing import Final, Literal
 
 from consumer.ledger.key_backlog import lock_id
 from consumer.ledger.retries import POSTPONED
@@ -44,6 +44,12 @@ from outbox.telemetry.repeats import SECONDS, Throttle
 
 _log = Logger("consumer.worker")
 
+#: A finished job's status, by its outcome in the ledger. Any other outcome means ``completed``.
+JOB_STATUS: Final[Mapping[str | None, Literal["completed", "failed", "cancelled"]]] = {
+    "dead": "failed",
+    "cancelled": "cancelled",
+    "stale": "cancelled",  # it expired, or another call with its ``unique`` key replaced it
+}
 #: Job headers: the key of a unique call, and the expiry time in RFC 3339.
 UNIQUE: Final = "taskunique"
 EXPIRES: Final = "taskexpires"

@@ -19,16 +19,16 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from datetime import datetime
-from typing import Final, NamedTuple
-
-import sqlalchemy as sa
+from typing import TYPE_CHECKING, Final, NamedTuple
 
 from consumer.ledger.pauses import Pauses
 from consumer.ledger.statements import LOCK_TIMEOUT_SECONDS, Connection, ConsumerQueries, milliseconds
-from consumer.tables import metadata
 from outbox.errors import SettingsError
 from outbox.postgres import isolation
 from outbox.transport.reports import Pause
+
+if TYPE_CHECKING:
+    import sqlalchemy as sa
 
 #: Tables with a few rows per stream or worker.
 SMALL: Final = (
@@ -119,6 +119,8 @@ class Cloning(ConsumerQueries):
         super().__init__(consumer, schema)
         self.new = new
         self.command = f"{_COMMAND} {consumer} {new}"
+        from consumer.tables import metadata  # it imports SQLAlchemy, which `consumer pause` does not need
+
         self._tables = {table.name: table for table in metadata(schema).tables.values()}
         self._names = {"consumer": consumer, "new": new}
 

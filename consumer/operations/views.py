@@ -17,7 +17,6 @@ from contextlib import suppress
 from datetime import UTC, datetime
 from typing import Any
 
-from consumer.handlers.tags import untag
 from consumer.ledger import KEY_BLOCKED, NO_ORDER, FailedMessage
 from consumer.operations.dead_letters import SkipReason
 from consumer.operations.jobs import Cancelled, JobAdmin, JobDetails, status_of
@@ -341,6 +340,8 @@ def job_fields(item: JobDetails) -> list[tuple[bytes, bytes]]:
 
 def job_arguments(item: JobDetails) -> dict[str, str]:
     """Return a job's arguments as Python literals by name. A payload of any other form is one argument, as stored."""
+    from consumer.handlers.tags import untag  # its package imports SQLAlchemy, which the commands do not need
+
     data = dict(job_fields(item)).get(b"data", b"{}")
     with suppress(ValueError, TypeError, RecursionError, PayloadMismatch):
         if isinstance(members := decode_json(data), dict):

@@ -3,15 +3,15 @@
 from __future__ import annotations
 
 import enum
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from dataclasses import dataclass, field
-from typing import Final, Literal, Protocol
+from typing import Final, Protocol
 
 from consumer.handlers import Registered
 from consumer.handlers.dead_callback import DeadCallback
 from consumer.handlers.retry_later import leaves, requested_delay
 from consumer.ledger import DeadLetter, Entity, LeasedRetry, OrderingKey, ScheduledRetry
-from consumer.ledger.admission import needs_admission
+from consumer.ledger.admission import JOB_STATUS, needs_admission
 from consumer.ledger.dead_letters import stored_dead_letter
 from consumer.ledger.origins import Origin
 from consumer.ledger.processed import Insert
@@ -20,13 +20,6 @@ from consumer.ledger.versions import StoredVersion
 from outbox.envelope import Envelope
 from outbox.envelope.scope import scope_of
 from outbox.transport import Delivery, Settled
-
-#: A finished job's status, by its outcome in the ledger. Any other outcome means ``completed``.
-JOB_STATUS: Final[Mapping[str | None, Literal["completed", "failed", "cancelled"]]] = {
-    "dead": "failed",
-    "cancelled": "cancelled",
-    "stale": "cancelled",  # it expired, or another call with its ``unique`` key replaced it
-}
 
 
 class Outcome(enum.StrEnum):

@@ -14,10 +14,10 @@ from datetime import UTC, datetime
 from typing import Final
 
 from consumer.ledger import Connection, Operations, Selection
+from consumer.ledger.admission import JOB_STATUS
 from consumer.operations.jobs.cancellation import cancel_batch
 from consumer.operations.jobs.lookup import FINISHED, STORED, JobAdmin, ListedJob, type_of
 from consumer.operations.jobs.outbox_jobs import OutboxJobs, read_outbox
-from consumer.processing.outcomes import JOB_STATUS
 from outbox.envelope import QUEUE_PREFIX
 from outbox.settings.application import configured_schema
 from outbox.store import Store

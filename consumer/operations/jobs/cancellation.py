@@ -20,10 +20,10 @@ from typing import Literal
 import psycopg
 
 from consumer.ledger import Connection, Operations
+from consumer.ledger.admission import JOB_STATUS
 from consumer.ledger.operator.actions import placeholder_consumer
 from consumer.ledger.session import read_committed
 from consumer.operations.jobs.lookup import JobDetails
-from consumer.processing.outcomes import JOB_STATUS
 from outbox.envelope import QUEUE_PREFIX
 from outbox.errors import TransportError
 from outbox.loggers import Logger

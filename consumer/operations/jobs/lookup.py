@@ -14,9 +14,9 @@ from difflib import get_close_matches
 from itertools import islice
 
 from consumer.ledger import Connection, FailedMessage, Operations, Selection, registered_queues
+from consumer.ledger.admission import JOB_STATUS
 from consumer.ledger.operator.actions import placeholder_consumer
 from consumer.ledger.session import read_only_snapshot
-from consumer.processing.outcomes import JOB_STATUS
 from outbox import envelope
 from outbox.envelope import QUEUE_PREFIX
 from outbox.errors import AccessDenied, InvalidEvent, SettingsError, TransportError
