@@ -33,11 +33,12 @@ from consumer.ledger.statements import Connection, ConsumerQueries, qualify, uui
 from outbox.envelope import QUEUE_PREFIX
 from outbox.text.counts import LowerBound
 
-#: A replaced unique call keeps its row only for monitoring; see `consumer.ledger.admission`.
-_IS_NOT_REPLACED: LiteralString = """(
+#: A replaced unique call keeps its row only for monitoring; see `consumer.ledger.admission`. Only a job can be
+#: replaced, so an event's row needs no lookup in the ledger.
+_IS_NOT_REPLACED: LiteralString = """(NOT starts_with(topic, 'queue/') OR (
     SELECT outcome FROM {processed_messages} p
     WHERE p.consumer = message_failures.consumer AND p.event_id = message_failures.event_id
-) IS DISTINCT FROM 'stale'"""
+) IS DISTINCT FROM 'stale')"""
 #: Parked events that `Operations.blocked_keys` reads.
 _COUNTED_ROWS = 200_000
 _DEAD_COLUMNS = f"""
@@ -160,8 +161,10 @@ class Operations(ConsumerQueries):
         else:
             is_first = "false"
             order = "id"
+        # A cursor is planned for its first rows. Without OFFSET, it can scan the primary key to avoid the sort.
         statement = f"""
-            SELECT id, {is_first} FROM (SELECT id, {TOPIC} AS topic, key, version {rows}) selected ORDER BY {order}
+            SELECT id, {is_first} FROM (SELECT id, {TOPIC} AS topic, key, version {rows} OFFSET 0) selected
+            ORDER BY {order}
         """
         yield from self._iterate(connection, "numbers", statement, parameters)
 
