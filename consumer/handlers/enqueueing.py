@@ -23,6 +23,7 @@ from outbox.errors import InvalidEvent, SchemaError, SettingsError
 from outbox.postgres import drivers
 from outbox.postgres.discarded import flask_in_request, has_unflushed_changes
 from outbox.postgres.session_connections import flushed_engines, open_connections
+from outbox.postgres.sqlalchemy_endings import has_committed
 from outbox.settings.application import configured_schema
 from outbox.writer import JobWriter
 
@@ -187,6 +188,9 @@ def place_call(
     joins = _awaits_commit(session)
     may_have_written = not joins and _has_written_or_locked(session)
     can_wait = not joins and _may_write_in_request(session)
+    # A call that follows a commit usually belongs to it, so the failure of a later write must not drop the call.
+    if has_committed(session) and not may_have_written:
+        can_wait = False
     # Unless an object was saved, the transaction may only have locked a row, and a request need not commit that.
     if may_have_written and (flushed_engines(session) or not can_wait):
         joins = True

@@ -5,9 +5,6 @@ A held call is in memory only, and has one of three ends:
 * Its Session commits: the call is recorded in that transaction, unless that is read-only or has failed.
 * A transaction of its Session has written, and ends without a commit: the call is dropped.
 * The view or the request ends, and neither has happened: the call is committed alone.
-
-A call that follows a commit usually belongs to that commit. If the view succeeds without a rollback, the call is
-therefore kept, even if the view leaves changes that it never commits.
 """
 
 from __future__ import annotations
@@ -16,9 +13,8 @@ from collections import deque
 from collections.abc import Callable
 from contextlib import suppress
 from contextvars import Context, copy_context
-from dataclasses import dataclass
 from functools import partial
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, NamedTuple
 from weakref import WeakKeyDictionary, WeakSet
 
 from sqlalchemy import Connection, event
@@ -28,7 +24,7 @@ from sqlalchemy.orm import Session, SessionTransaction
 from outbox.postgres import drivers
 from outbox.postgres.discarded import FIRST_ERROR_STATUS, flask_in_request, has_unflushed_changes, writes_of
 from outbox.postgres.session_connections import flushed_engines, listen, open_connections
-from outbox.postgres.sqlalchemy_endings import before_close, has_committed
+from outbox.postgres.sqlalchemy_endings import before_close
 
 if TYPE_CHECKING:
     from flask import Response
@@ -41,20 +37,12 @@ _IS_READ_ONLY = "SELECT pg_catalog.current_setting('transaction_read_only') = 'o
 _by_session: WeakKeyDictionary[Session, _HeldCalls] = WeakKeyDictionary()
 
 
-@dataclass
-class _Call:
-    """A call, and the context in which it was made, which has its tenant and its trace.
-
-    Attributes:
-        follows_commit: Its Session had committed, and had not written since.
-        is_kept: It is made even if its Session's writes are discarded.
-    """
+class _Call(NamedTuple):
+    """A call, and the context in which it was made, which has its tenant and its trace."""
 
     join: Callable[[Session], None]
     commit_alone: Callable[[], None]
     context: Context
-    follows_commit: bool
-    is_kept: bool = False
 
 
 def hold(
@@ -75,8 +63,7 @@ def hold(
     held = _by_session[session]
     if not held.calls:
         flask.after_this_request(partial(_end_view, session))
-    follows_commit = has_committed(session) and not may_have_written
-    held.calls.append(_Call(join, commit_alone, copy_context(), follows_commit))
+    held.calls.append(_Call(join, commit_alone, copy_context()))
     if may_have_written:
         held.suspected.update(open_connections(session))
 
@@ -97,12 +84,7 @@ def _end_view(session: Session, response: Response) -> Response:
     """Decide before the application's ``after_request`` functions, whose writes have nothing to do with the calls."""
     if response.is_streamed and response.status_code < FIRST_ERROR_STATUS:  # its body may yet write
         return response
-    held = _by_session[session]
-    has_failed = not session.is_active or any(map(drivers.has_failed, open_connections(session)))
-    if response.status_code < FIRST_ERROR_STATUS and not has_failed:
-        for call in held.calls:
-            call.is_kept = call.follows_commit
-    held.commit_unless_written(session)
+    _by_session[session].commit_unless_written(session)
     return response
 
 
@@ -173,7 +155,7 @@ class _HeldCalls:
         if transaction.parent:
             return
         if self._has_written:
-            self.calls = deque(call for call in self.calls if call.is_kept)
+            self.calls.clear()
         self._has_written = False
         self.suspected.clear()
 
