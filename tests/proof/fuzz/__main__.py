@@ -14,7 +14,7 @@ from outbox.postgres import schema as schemas
 from tests.proof import fuzz
 from tests.proof.evidence import record as record_figures
 from tests.proof.fuzz.inputs import inputs, try_all
-from tests.proof.fuzz.live import ENGINES, MAX_GROWTH_BYTES, fuzz_consumer, resident_bytes
+from tests.proof.fuzz.live import MAX_GROWTH_BYTES, fuzz_consumer, resident_bytes
 from tests.support.relay_harness import RelayHarness
 
 
@@ -26,7 +26,7 @@ def main() -> int:
     )
     parser.add_argument("inputs", nargs="?", type=int, default=1_000_000)
     parser.add_argument("--seed", type=int, default=1, help="seed for the inputs")
-    parser.add_argument("--entries", type=int, default=2500, help="broken entries for each real consumer")
+    parser.add_argument("--entries", type=int, default=2500, help="broken entries for the real consumer")
     parser.add_argument("--record", action="store_true", help="save the results in evidence.json")
     args = parser.parse_args()
     started_at = time.monotonic()
@@ -47,27 +47,24 @@ def main() -> int:
         problems.append(f"this process grew by {grown >> 20} MiB")
     seconds = time.monotonic() - started_at
     print(
-        f"\r{args.inputs:,} inputs in {seconds:.0f} s, {args.inputs / seconds:,.0f} per second; testing the consumers",
+        f"\r{args.inputs:,} inputs in {seconds:.0f} s, {args.inputs / seconds:,.0f} per second; testing the consumer",
         flush=True,
     )
-    figures = {"inputs": args.inputs}
-    for engine in ENGINES:
-        found, totals = _fuzz_on_new_servers(engine, args.entries, args.seed)
-        problems += [f"{engine}: {problem}" for problem in found]
-        figures |= {f"{name} ({engine})": number for name, number in totals.items()}
-        print(f"{engine}:", ", ".join(f"{number:,} {name}" for name, number in totals.items()), flush=True)
+    found, totals = _fuzz_on_new_servers(args.entries, args.seed)
+    problems += found
+    print(", ".join(f"{number:,} {name}" for name, number in totals.items()), flush=True)
     print("\n".join(problems) or "every input was accepted or rejected cleanly")
     if args.record:
-        record_figures("fuzz", {**figures, "failures": len(problems)})
+        record_figures("fuzz", {"inputs": args.inputs, **totals, "failures": len(problems)})
     return int(bool(problems))
 
 
-def _fuzz_on_new_servers(engine: str, entries: int, seed: int) -> tuple[list[str], dict[str, int]]:
+def _fuzz_on_new_servers(entries: int, seed: int) -> tuple[list[str], dict[str, int]]:
     with PostgresServer() as postgres, ValkeyServer() as valkey:
         for branch in ("outbox", "consumer"):
             schemas.upgrade(postgres.url, branch)  # type: ignore[arg-type]
         with RelayHarness(postgres.url, valkey.url) as harness:
-            return fuzz_consumer(harness, engine, entries, seed)
+            return fuzz_consumer(harness, entries, seed)
 
 
 if __name__ == "__main__":

@@ -1,4 +1,4 @@
-"""The consumers of the live stage, with and without `database`. Importing this module requires DATABASE_URL."""
+"""The consumer of the live stage, whose handlers commit. Importing this module requires DATABASE_URL."""
 
 from __future__ import annotations
 
@@ -17,13 +17,8 @@ def refuse(event: Envelope, session: Session) -> None:
     raise Reject("refused after its write")
 
 
-own = Consumer(ledger.name, topics=[TOPIC])
-own.on("credited", order=Order.ANY)(note)
-own.on(LATEST, order=Order.LATEST)(note)
-own.on(REFUSED, order=Order.ANY)(refuse)
-
 _service = CommittingService("psycopg", os.environ["DATABASE_URL"])
-joined = Consumer(ledger.name, topics=[TOPIC], database=_service.database)
-joined.on("credited", order=Order.ANY)(_service.handler(note))
-joined.on(LATEST, order=Order.LATEST)(_service.handler(note))
-joined.on(REFUSED, order=Order.ANY)(_service.handler(refuse))
+consumer = Consumer(ledger.name, topics=[TOPIC], database=_service.database)
+consumer.on("credited", order=Order.ANY)(_service.handler(note))
+consumer.on(LATEST, order=Order.LATEST)(_service.handler(note))
+consumer.on(REFUSED, order=Order.ANY)(_service.handler(refuse))

@@ -20,17 +20,12 @@ from tests.support.waiting import eventually
 
 #: Permitted memory growth after the first tenth of the inputs.
 MAX_GROWTH_BYTES = 64 << 20
-#: The consumers in `tests.proof.fuzz.consumers`: without and with ``database``.
-ENGINES = ("own", "joined")
 #: The event type whose handler writes and then rejects the event.
 REFUSED = "refused"
 
 
-def fuzz_consumer(harness: RelayHarness, engine: str, number: int, seed: int) -> tuple[list[str], dict[str, int]]:
+def fuzz_consumer(harness: RelayHarness, number: int, seed: int) -> tuple[list[str], dict[str, int]]:
     """Send alternating malformed and valid entries to a real consumer, then requeue its dead letters.
-
-    Args:
-        engine: One of `ENGINES`.
 
     Returns:
         The failures, and the entry counts by outcome.
@@ -46,7 +41,7 @@ def fuzz_consumer(harness: RelayHarness, engine: str, number: int, seed: int) ->
                 pipeline.execute_command("XADD", harness.key(), "*", *parts)
         pipeline.execute()
     quick = {"CONSUMER_NO_HANDLER_SECONDS": "0.5", "CONSUMER_CHECK_SECONDS": "0.2"}
-    command = ("consumer", "run", f"tests.proof.fuzz.consumers:{engine}")
+    command = ("consumer", "run", "tests.proof.fuzz.consumers:consumer")
     process = harness.start(*command, CONSUMER_DEAD_LETTER_LIMIT="0", **quick)  # the default limit would pause it
 
     def is_drained() -> bool:

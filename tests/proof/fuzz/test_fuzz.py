@@ -28,10 +28,9 @@ def test_failure_is_reported_as_executable_code(monkeypatch: pytest.MonkeyPatch)
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("engine", ["own", pytest.param("joined", marks=pytest.mark.extended)])
-def test_consumer_survives_malformed_entries(engine: str, database_url: str, redis_url: str, prefix: str) -> None:
+def test_consumer_survives_malformed_entries(database_url: str, redis_url: str, prefix: str) -> None:
     with RelayHarness(database_url, redis_url, prefix) as harness:
-        problems, totals = fuzz_consumer(harness, engine, 200, seed=0)
+        problems, totals = fuzz_consumer(harness, 200, seed=0)
         assert problems == []
         assert totals["applied"] >= 200
         assert totals["dead letters"] > 20
