@@ -28,6 +28,8 @@ from tests.support.wal import LAZY_WAL
 _PROGRESS = ROOT / "build/crash-points"
 #: Fraction of a scenario's points, plus one, that may be unreached.
 _MAY_MISS = 0.05
+#: A lane's processes take turns and sometimes all wait, so one more lane than cores keeps the cores busy.
+_LANES = (os.cpu_count() or 1) + 1
 _SABOTAGES = sabotage.RELAYS | sabotage.CONSUMERS
 
 _ABOUT = """
@@ -64,7 +66,7 @@ def main() -> int:
         "--fate", type=Fault, choices=list(Fault), action="append", help="test only this fault; may be repeated"
     )
     parser.add_argument("--afresh", action="store_true", help="ignore saved progress")
-    parser.add_argument("--lanes", type=int, default=os.cpu_count() or 1, help="number of points tested concurrently")
+    parser.add_argument("--lanes", type=int, default=_LANES, help="number of points tested concurrently")
     parser.add_argument(
         "--sabotage", choices=sorted(_SABOTAGES), help="remove a safeguard and exit when that is detected"
     )

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import importlib
 import re
 from dataclasses import dataclass, replace
 from typing import Self
@@ -14,6 +15,12 @@ from tests.proof.crash_points.world import World
 _VALUES = re.compile(r"\w*\d[\w-]*")
 #: Maximum restarts after a crash, one simulated hour apart.
 _RESTARTS = 8
+#: The slow imports of each driver. The parent makes them once, instead of each of its children.
+_DRIVER_MODULES = {
+    "psycopg2": ("psycopg2.extras",),
+    "asyncpg": ("asyncpg",),
+    "django": ("django.db.backends.postgresql.base", "django.urls", "django.utils.log", "django.views.debug"),
+}
 
 
 @dataclass(frozen=True, slots=True)
@@ -164,6 +171,8 @@ def _begin(world: World, scenario: Scenario) -> None:
     world.begin(scenario.name)
     world.set_pooled(scenario.pooled)
     world.driver = scenario.driver
+    for module in _DRIVER_MODULES.get(scenario.driver, ()):
+        importlib.import_module(module)
 
 
 def _settle(world: World, scenario: Scenario) -> tuple[list[str], str]:

@@ -10,6 +10,7 @@ back open transactions. Each point therefore produces a repeatable state.
 from __future__ import annotations
 
 import faulthandler
+import gc
 import os
 import re
 import selectors
@@ -308,6 +309,7 @@ def _label(data: bytes) -> str:
 def _run_child(work: Callable[[], Any], log: int) -> None:
     """Run `work` and exit the process."""
     status = 1
+    gc.freeze()  # a collection of the parent's objects would copy their pages
     try:
         os.dup2(log, 1)
         os.dup2(log, 2)
