@@ -18,7 +18,7 @@ def main() -> int:
     parser = argparse.ArgumentParser(prog="python -m tests.faults.soak.endurance", description=endurance.__doc__)
     parser.add_argument("--minutes", type=float, default=90, help="below 80, the first quarter is still filling")
     parser.add_argument("--seed", type=int, default=1, help="seed for the traffic and the faults")
-    parser.add_argument("--sabotage", action="store_true", help="instead, show that each check can fail (6 minutes)")
+    parser.add_argument("--sabotage", action="store_true", help="instead, show that each check can fail")
     parser.add_argument("--record", action="store_true", help="store the results for the documentation")
     args = parser.parse_args()
     signal.signal(signal.SIGTERM, lambda *_: sys.exit(143))  # runs cleanup, which stops the child processes

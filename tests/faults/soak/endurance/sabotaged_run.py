@@ -1,6 +1,7 @@
 """Show that the run's checks can fail: one short run has every sabotage, and a control has none."""
 
 import itertools
+from concurrent.futures import ThreadPoolExecutor
 
 from tests.faults.soak.endurance import growth, leaks
 from tests.faults.soak.endurance.run import SAMPLE_SECONDS, Endurance
@@ -32,8 +33,11 @@ class Sabotaged(Endurance):
 
 def undetected_sabotages(seed, directory):
     """Return the sabotages whose violation the sabotaged run does not report, or the control reports too."""
-    sabotaged = _violations(Sabotaged, seed, directory / "sabotaged")
-    control = _violations(Endurance, seed, directory / "control")
+    # Each run has its own servers, and mostly waits for its next sample.
+    with ThreadPoolExecutor(1) as executor:
+        control_run = executor.submit(_violations, Endurance, seed, directory / "control")
+        sabotaged = _violations(Sabotaged, seed, directory / "sabotaged")
+        control = control_run.result()
     undetected = []
     for sabotage in SABOTAGES:
         if sabotage.is_reported(control):
