@@ -8,6 +8,7 @@ import hashlib
 import json
 import re
 import subprocess
+import time
 import tomllib
 from pathlib import Path
 from typing import Any
@@ -80,6 +81,9 @@ def current_commit(root: Path = ROOT) -> str:
 
 #: Read when a proof starts, because the checkout can change while it runs.
 COMMIT = current_commit()
+#: The label of a result's wall-clock time, which includes setup and checks.
+DURATION = "seconds taken"
+_started_at = time.monotonic()
 
 
 def code_digest(*folders: str) -> str:
@@ -99,10 +103,16 @@ def stored_results() -> dict[str, dict[str, Any]]:
 def record(name: str, figures: dict[str, Any]) -> None:
     """Replace a proof's stored results.
 
+    Their duration starts with this process, or at its previous result. It omits the earlier parts of a resumed run.
+
     Args:
         name: The Make target, such as ``crash-points``.
         figures: Values by the label shown on the page, such as ``{"scenarios": 14, "failures": 0}``.
     """
+    global _started_at
+    now = time.monotonic()
+    seconds = round(now - _started_at)
+    _started_at = now
     results = stored_results()
-    results[name] = {"date": datetime.date.today().isoformat(), "commit": COMMIT, **figures}
+    results[name] = {"date": datetime.date.today().isoformat(), "commit": COMMIT, **figures, DURATION: seconds}
     RESULTS.write_text(json.dumps(dict(sorted(results.items())), indent=2, ensure_ascii=False) + "\n")

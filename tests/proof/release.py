@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import Any
 
 from tests.proof import matrix
-from tests.proof.evidence import changed_source, stored_results
+from tests.proof.evidence import DURATION, changed_source, stored_results
 from tests.support.paths import ROOT
 
 #: The results that a release needs, each with a figure and its minimum. Any other stored result is checked too.
@@ -72,8 +72,22 @@ def failure_behavior(root: Path = ROOT) -> dict[str, Any]:
     return column | {"scenarios": len(cells), "failures": sum(not cell["good"] for cell in cells)}
 
 
+def durations(results: Mapping[str, Mapping[str, Any]]) -> Iterator[str]:
+    """Yield a line with the time that each result took, and one with the total."""
+    total = 0
+    for name, result in sorted(results.items()):
+        if DURATION in result:
+            total += result[DURATION]
+            yield f"{result[DURATION] / 60:6.1f} min  make {name}"
+        else:
+            yield f"{'not timed':>10}  make {name}"
+    yield f"{total / 60:6.1f} min  in total"
+
+
 def main() -> int:
-    found = list(problems(stored_results() | {"bench-failures": failure_behavior()}))
+    results = stored_results() | {"bench-failures": failure_behavior()}
+    print(*durations(results), sep="\n", end="\n\n")
+    found = list(problems(results))
     for problem in found:
         print(problem)
     if found:

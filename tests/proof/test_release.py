@@ -2,10 +2,11 @@
 
 import json
 import subprocess
+from types import SimpleNamespace
 
 import pytest
 
-from tests.proof import release
+from tests.proof import evidence, release
 from tests.proof.evidence import current_commit
 
 pytestmark = pytest.mark.long
@@ -118,6 +119,19 @@ def test_one_bad_result_is_named(root, name, change):
     results[name] = change(results["fuzz"])
     [problem] = release.problems(results, root)
     assert problem.startswith(f"make {name}: ")
+
+
+def test_results_of_one_process_are_timed_separately(tmp_path, monkeypatch):
+    stored = tmp_path / "evidence.json"
+    stored.write_text('{"soak": {}}')
+    readings = iter([160, 340])
+    monkeypatch.setattr(evidence, "RESULTS", stored)
+    monkeypatch.setattr(evidence, "_started_at", 100)
+    monkeypatch.setattr(evidence, "time", SimpleNamespace(monotonic=lambda: next(readings)))
+    evidence.record("fuzz", {})
+    evidence.record("models", {})
+    lines = [line.strip() for line in release.durations(evidence.stored_results())]
+    assert lines == ["1.0 min  make fuzz", "3.0 min  make models", "not timed  make soak", "4.0 min  in total"]
 
 
 @pytest.mark.parametrize("is_good", [True, False])
