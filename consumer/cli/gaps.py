@@ -85,6 +85,7 @@ def dismiss(
         dismissed = sum(gaps.dismiss(connection, gap) for gap in selected)
         if pending:
             _withdraw_requests(name, [gap.stream for gap in selected if gap.state == "pending"])
+        if pending or pending_streams(selected):
             _report_pending(name, gaps.all(connection))
     typer.echo(json.dumps({"consumer": name, "dismissed": dismissed}) if as_json else f"gaps dismissed: {dismissed}")
 

@@ -97,6 +97,11 @@ class _GroupRemedies:
         self._consumers = {each.name: each for each in status.consumers}
         self._absent = {each.name for each in consumer_states(status, thresholds) if each.state == "absent"}
 
+    def needs_start(self, name: str, stream: str) -> bool:
+        """Whether the stream waits for the consumer's ``start``. That gap has its own problem and remedy."""
+        consumer = self._consumers.get(name) or ConsumerStatus(name, [])
+        return any(gap.stream == stream and gap.condition == "needs_start" for gap in consumer.gaps)
+
     def remedy(self, name: str, stream: str, if_subscribed: str, after_decommissioning: str = "") -> str:
         """Return the remedy for a problem of a consumer's group, given the advice for a group that it still reads."""
         consumer = self._consumers.get(name) or ConsumerStatus(name, [])
@@ -338,7 +343,8 @@ def _cleanup_delays(
         yield f"jobs without a consumer, oldest {format_duration(age)}", _unowned_remedy(stream.stream)
     for group in stream.groups:
         # A shorter wait is routine: a worker checks for missing events whenever it cannot rule out a restore.
-        if (age := group.backfill_seconds or 0) > max_age:
+        age = group.backfill_seconds or 0
+        if age > max_age and not remedies.needs_start(group.name, stream.stream):
             cause = f"the backfill of consumer {group.name}, pending for {format_duration(age)}"
             do = (
                 f"To cancel the backfill, run `consumer gaps dismiss {group.name} --stream {stream.stream} --pending`. "

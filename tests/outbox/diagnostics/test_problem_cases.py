@@ -612,6 +612,11 @@ CASES = {
         "unpublished, but expires unread": (unread_and_lost(6, outbox=FULL), None, {"stream-paused": "error"}),
         "backfill for 60 s": (producer(outbox={"backfill_seconds": {(TOPIC, NAME): 60}}), None),
         "backfill for 61 s": (producer(outbox={"backfill_seconds": {(TOPIC, NAME): 61}}), "warning"),
+        "a topic waits for start, which no backfill ends": (
+            producer(outbox={"backfill_seconds": {(TOPIC, NAME): 61}}, consumer={"gaps": gaps("needs_start")}),
+            None,
+            {"consumer-gap": "error"},
+        ),
     },
 }
 

@@ -298,6 +298,15 @@ def test_pending_gap_is_dismissed_only_on_request(site: BackfillHarness) -> None
     assert command("gaps", "dismiss", "ledger", "--yes", "--pending")["dismissed"] == 1
 
 
+def test_dismissing_the_wait_for_start_releases_cleanup_without_a_worker(site: BackfillHarness) -> None:
+    site.open_gap(None, "unverified")
+    site.db.execute("UPDATE public.consumer_gaps SET state = 'skipped', events = 3")
+    assert [gap.needs_start for gap in site.gaps()] == [True]
+    site.router.reports.write_pending_gaps("ledger", [TOPIC])
+    command("gaps", "dismiss", "ledger", "--yes")
+    assert not site.router.reports.read_pending_gaps()["ledger"].streams
+
+
 def test_dismissal_withdraws_the_request_that_a_relay_has_yet_to_serve(site: BackfillHarness) -> None:
     site.open_gap(None, "restored")
     channel = site.router.backfills
