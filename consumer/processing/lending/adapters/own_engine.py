@@ -9,9 +9,9 @@ from __future__ import annotations
 from functools import cache
 from typing import Any
 
-from sqlalchemy import Connection, Engine
+from sqlalchemy import Connection, Engine, event
 from sqlalchemy.engine.base import OptionEngine
-from sqlalchemy.orm import Session
+from sqlalchemy.orm import Session, SessionTransaction
 
 from consumer.handlers import Registered
 from consumer.processing.gateway import PIPELINE
@@ -93,7 +93,7 @@ class SessionBind(OptionEngine):
 
 
 def with_checked_endings(session: Any) -> Any:
-    """Notice a ``close()`` or ``rollback()`` that discards work, which the handler expects the worker to commit."""
+    """Notice a ``close()`` or a rollback that discards work, which the handler expects the worker to commit."""
     synchronous = getattr(session, "sync_session", session)
     synchronous.__class__ = _checking_endings(synchronous.__class__)
     return session
@@ -106,11 +106,26 @@ def _checking_endings(base: Any) -> type:
         base.close(session)
 
     def rollback(session: Session) -> None:
-        if scope := scope_of(session):  # the Session may have no connection yet, and no view would see the call
-            scope.loan.has_rolled_back = True
+        _note_rollback(session)
         base.rollback(session)
 
-    return type(base.__name__, (base,), {"close": close, "rollback": rollback})
+    def begin(session: Session, nested: bool = False) -> Any:
+        if not nested:  # a block's rollback bypasses the Session's method. A listener on every Session would be slower
+            event.listen(session, "after_soft_rollback", _note_block_rollback)
+        return base.begin(session, nested)
+
+    return type(base.__name__, (base,), {"close": close, "rollback": rollback, "begin": begin})
+
+
+def _note_rollback(session: Session) -> None:
+    """The Session may have sent nothing yet, in which case no view sees its rollback."""
+    if scope := scope_of(session):
+        scope.loan.has_rolled_back = True
+
+
+def _note_block_rollback(session: Session, transaction: SessionTransaction) -> None:
+    if transaction.parent is None:
+        _note_rollback(session)
 
 
 def _fail_if_uncommitted(session: Session) -> None:

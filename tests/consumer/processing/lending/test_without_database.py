@@ -136,6 +136,31 @@ def test_async_handler_that_ends_with_a_rollback_fails(bank, consumer):
     assert bank.failures == [("HandlerMisuse", 1)]
 
 
+def test_failed_block_fails_the_attempt_even_if_it_has_sent_nothing(bank, consumer):
+    def handle(event, session):
+        with suppress(ConnectionError), session.begin():
+            session.add(Note(body="lost"))
+            raise ConnectionError
+
+    async def handle_async(event, session):
+        with suppress(ConnectionError):
+            async with session.begin():
+                session.add(Note(body="lost"))
+                raise ConnectionError
+
+    assert run(bank, consumer, handle, handle_async) == ["retry"] * 2
+    assert bank.failures == [("HandlerMisuse", 1)] * 2
+
+
+def test_savepoint_may_fail_inside_a_block(bank, consumer):
+    def handle(event, session):
+        with session.begin(), suppress(ConnectionError), session.begin_nested():
+            session.add(Note(body="optional"))
+            raise ConnectionError
+
+    assert run(bank, consumer, handle) == ["applied"]
+
+
 def test_returned_statement_may_follow_a_rollback(bank, consumer):
     def handle(event, session):
         session.rollback()
