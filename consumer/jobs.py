@@ -10,6 +10,7 @@ from consumer.handlers import Consumer, tasks
 from consumer.ledger import Operations
 from consumer.operations.jobs import open_queues
 from consumer.operations.jobs.cancellation import Cancellation
+from consumer.operations.jobs.lookup import check_outbox
 from consumer.processing.django_support.requests import is_configured
 from consumer.processing.lending.startup import default_settings, open_database
 from consumer.settings import ConsumerSettings
@@ -32,7 +33,8 @@ def cancel_job(consumer: Consumer, job_id: uuid.UUID) -> bool:
         completed or has failed.
 
     Raises:
-        SettingsError: The consumer has no queues, or a setting is missing or invalid.
+        SettingsError: The consumer has no queues, a setting is missing or invalid, or the consumer refuses the outbox
+            that publishes to its queues in this Redis.
         TransportError: Redis is unavailable. Nothing was changed.
         psycopg.Error: PostgreSQL is unavailable; the job may not be cancelled.
     """
@@ -46,6 +48,7 @@ def cancel_job(consumer: Consumer, job_id: uuid.UUID) -> bool:
     url = settings.database_url.get_secret_value()
     with open_queues(settings) as lists, connections.connect(url, "consumer jobs", autocommit=True) as connection:
         queues = [queue_of(topic) for topic in consumer.topics]
+        check_outbox(connection, settings.schema_name, lists, consumer.name, queues)
         transactional = lists.reports.is_transactional(consumer.name)
         cancellation = Cancellation(connection, operations, lists, queues, transactional=transactional)
         return cancellation.run([job_id])[job_id].status == "cancelled"

@@ -179,6 +179,7 @@ def cancel(
     wanted = JobFilter(_statuses(status, CANCELLABLE) or CANCELLABLE, type)
     with _open_admin(schema) as admin:
         consumer, queues = admin.cancellation_target(consumer)
+        admin.check_outbox(consumer)
         if not id:
             if queue not in (None, *queues):
                 raise SettingsError(f"--queue: must be one of {', '.join(queues)}, got {queue!r}")

@@ -21,7 +21,7 @@ from consumer.ledger.checkpoints import Checkpoints
 from consumer.ledger.feeds import Feeds, topics_of
 from consumer.ledger.lost_events import LostEvents
 from consumer.ledger.outboxes import KnownOutbox
-from consumer.operations.feeds import find_refused
+from consumer.ledger.owners import find_refused
 from consumer.operations.lost_versions import repair_lost_version
 from consumer.operations.publishers import published_outboxes, stream_owners
 from consumer.operations.reconcile import Found, Report, repairable

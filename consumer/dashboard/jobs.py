@@ -115,7 +115,7 @@ def create_blueprint(
     @blueprint.get("/<queue>/<uuid:id>/cancel")
     def confirm(queue: str, id: uuid.UUID) -> ResponseReturnValue:
         require_write_access()
-        with _open_queue(databases, queue, needs_consumer=True) as (admin, _):
+        with _open_for_cancellation(databases, queue) as admin:
             details = _find_job(admin, queue, id)
         status = status_of(details)
         counts = Counter([(details.type, status)] if status in CANCELLABLE else [])
@@ -123,7 +123,7 @@ def create_blueprint(
 
     @blueprint.post("/<queue>/<uuid:id>/cancel")
     def cancel_job(queue: str, id: uuid.UUID) -> ResponseReturnValue:
-        with _open_queue(databases, queue, needs_consumer=True) as (admin, _):
+        with _open_for_cancellation(databases, queue) as admin:
             details = _find_job(admin, queue, id)
             consumer = next(iter(details.outcomes), admin.ledger_name(queue))
             result = cancel(admin.connection, Operations(consumer, admin.schema), admin.lists, queue, id)
@@ -137,7 +137,7 @@ def create_blueprint(
     def confirm_many(queue: str) -> ResponseReturnValue:
         """Count the selected jobs. The form excludes jobs that are added later."""
         require_write_access()
-        with _open_queue(databases, queue, needs_consumer=True) as (admin, _):
+        with _open_for_cancellation(databases, queue) as admin:
             wanted = _filter()
             added_by_ms = wanted.added_by_ms or admin.lists.bulk.now_ms(queue)
             selected, recorded_by = _select(databases, admin, queue, replace(wanted, added_by_ms=added_by_ms))
@@ -151,7 +151,7 @@ def create_blueprint(
         wanted, results = _filter(), Counter[str]()
         if None in (wanted.added_by_ms, wanted.through, wanted.recorded_by):
             actions.refuse_unbound()
-        with _open_queue(databases, queue, needs_consumer=True) as (admin, _):
+        with _open_for_cancellation(databases, queue) as admin:
             selected, _ = _select(databases, admin, queue, wanted)
             actions.confirm_again_if_more(len(selected), _confirmation_url(queue))
             deadline = clock.monotonic() + _ACTION_SECONDS
@@ -215,6 +215,13 @@ def _open_queue(databases: ConsumerDatabases, queue: str, *, needs_consumer: boo
         if needs_consumer and not has_ledger:
             raise ConsumerElsewhere(min(admin.owners[queue]))
         yield admin, has_ledger
+
+
+@contextmanager
+def _open_for_cancellation(databases: ConsumerDatabases, queue: str) -> Iterator[JobAdmin]:
+    with _open_queue(databases, queue, needs_consumer=True) as (admin, _):
+        admin.check_outbox(admin.ledger_name(queue))
+        yield admin
 
 
 def _select(databases: ConsumerDatabases, admin: JobAdmin, queue: str, wanted: JobFilter) -> tuple[SelectedJobs, int]:

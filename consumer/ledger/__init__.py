@@ -15,7 +15,7 @@
 * `bound_values`: keeps payloads out of the text of a statement, on any driver.
 * `checkpoints`: detection of restores and copies (``consumer_checkpoints``, ``consumer_positions``).
 * `outboxes`: the outboxes that a consumer has found (``consumer_outboxes``).
-* `feeds`: their identities, by which a worker refuses another outbox.
+* `feeds`, `owners`: their identities, by which workers and cancellations refuse another outbox.
 * `pauses`: consumers that an operator has paused (``consumer_pauses``).
 * `cloning`: the copy of a consumer's rows under a new name.
 * `splits`: the handlers of a consumer and of its clones.

@@ -21,8 +21,8 @@ from consumer.ledger.checkpoints import Checkpoints
 from consumer.ledger.cloning import Cloning, is_clone, unfinished_clone
 from consumer.ledger.gaps import pending_streams
 from consumer.ledger.outboxes import KnownOutboxes
+from consumer.ledger.owners import find_refused
 from consumer.ledger.pauses import Pauses
-from consumer.operations.feeds import find_refused
 from outbox import clock
 from outbox.errors import SettingsError, TransportError
 from outbox.transport import CONSUMER_NAME, Router, is_queue, topic_of

@@ -1,4 +1,4 @@
-"""Find the outboxes that a consumer's workers would refuse, for ``consumer doctor`` and ``consumer adopt``."""
+"""Find the outboxes that a consumer's workers would refuse, for ``consumer doctor``."""
 
 from __future__ import annotations
 
@@ -6,25 +6,12 @@ from collections.abc import Iterator
 from contextlib import closing
 
 from consumer.handlers import Consumer
-from consumer.ledger import Connection
-from consumer.ledger.feeds import Feed, Feeds, refused_topics, topics_of
+from consumer.ledger.feeds import refused_topics, topics_of
+from consumer.ledger.owners import find_refused
 from consumer.settings import ConsumerSettings
-from consumer.worker.feeds import owned_feeds, refused_feeds
 from outbox.diagnostics.judge.consumer_problems import refused_outbox
 from outbox.doctor import Finding, connect, ok, warning
 from outbox.transport import Router
-
-
-def find_refused(connection: Connection, router: Router, name: str, schema: str) -> list[Feed]:
-    """Compare the owners in Redis with the database, as a worker does. Changes nothing.
-
-    Raises:
-        TransportError: Redis failed.
-    """
-    stored = Feeds(name, schema).all(connection)
-    outboxes = [feed.outbox for feed in stored if feed.identities]
-    owners = router.owners([stream for outbox in outboxes for stream in outbox.streams])
-    return refused_feeds(connection, stored, owned_feeds(outboxes, owners))
 
 
 def check_feeds(router: Router, consumer: Consumer, settings: ConsumerSettings) -> Iterator[Finding]:

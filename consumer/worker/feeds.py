@@ -13,20 +13,18 @@ Invariants:
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable, Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from contextlib import suppress
 from typing import NoReturn
 
-from consumer.ledger import Connection
 from consumer.ledger.feeds import Feed, Feeds, topics_of
 from consumer.ledger.outboxes import KnownOutbox
+from consumer.ledger.owners import feed_key, owned_feeds, refused_feeds
 from consumer.worker.context import WorkerContext
 from consumer.worker.sources import claimed
 from consumer.worker.subscription import Subscription
 from outbox.errors import AccessDenied, OutboxRefused, TransportError, WrongKeyType
 from outbox.loggers import Logger
-from outbox.settings.application import configured_schema
-from outbox.store import Store, is_readable
 from outbox.telemetry.repeats import Throttle
 from outbox.transport import Delivery, topic_of
 from outbox.transport.naming import outbox_of
@@ -37,36 +35,6 @@ _log = Logger("consumer.worker")
 _REMIND_SECONDS = 60.0
 
 _Key = tuple[str, str]  # topic and outbox name
-
-
-def owned_feeds(outboxes: Iterable[KnownOutbox], owners: Mapping[str, str | TransportError | None]) -> list[Feed]:
-    """Return the feeds as Redis has them. Those without a known owner are omitted."""
-    feeds = []
-    for outbox in outboxes:
-        replies = [owners.get(stream) for stream in outbox.streams]
-        if identities := frozenset(owner for owner in replies if owner and isinstance(owner, str)):
-            feeds.append(Feed(outbox, identities))
-    return feeds
-
-
-def refused_feeds(connection: Connection, stored: Iterable[Feed], found: Iterable[Feed]) -> list[Feed]:
-    """Return the feeds in `found` that have an owner which is not accepted.
-
-    The outbox in the consumer's own database cannot be another environment's, so it is always accepted.
-    """
-    accepted = {_key(feed.outbox): feed.identities for feed in stored if feed.identities}
-    unexpected = {feed: feed.identities - accepted.get(_key(feed.outbox), feed.identities) for feed in found}
-    if not any(unexpected.values()):
-        return []
-    local = _local_identity(connection)
-    return [feed for feed, identities in unexpected.items() if identities - {local}]
-
-
-def _local_identity(connection: Connection) -> str | None:
-    store = Store(configured_schema("OUTBOX_SCHEMA"))
-    if not is_readable(connection, store.schema, "outbox_epoch", "outbox_name"):
-        return None
-    return store.epochs.identity(connection)
 
 
 class FeedGuard:
@@ -123,7 +91,7 @@ class FeedGuard:
         outboxes = self._watched()
         owners = self._transport.owners([stream for outbox in outboxes for stream in outbox.streams]) | dict(seen)
         found = owned_feeds(outboxes, owners)
-        if any(not feed.identities <= self._accepted.get(_key(feed.outbox), frozenset()) for feed in found):
+        if any(not feed.identities <= self._accepted.get(feed_key(feed.outbox), frozenset()) for feed in found):
             self._admit(found)
         # A key that Redis rejects names no owner, and `consumer doctor` reports it.
         errors = {stream: reply for stream, reply in owners.items() if isinstance(reply, TransportError)}
@@ -136,20 +104,20 @@ class FeedGuard:
         if self._outboxes is None:
             stored = [feed.outbox for feed in self._query(self._feeds.all)]
             active = [each for each in stored if each.topic in self._consumer.topics and not each.retired]
-            self._outboxes = {_key(each): each for each in active}
-        subscribed = {_key(each): each for each in self._subscription.outboxes}
+            self._outboxes = {feed_key(each): each for each in active}
+        subscribed = {feed_key(each): each for each in self._subscription.outboxes}
         return list((self._outboxes | subscribed).values())
 
     def _admit(self, found: Collection[Feed]) -> None:
         """Accept the owners, and store those of new feeds, or raise `OutboxRefused`."""
         stored = self._compare(found)
-        identified = {_key(feed.outbox) for feed in stored if feed.identities}
-        new = [feed for feed in found if _key(feed.outbox) not in identified]
+        identified = {feed_key(feed.outbox) for feed in stored if feed.identities}
+        new = [feed for feed in found if feed_key(feed.outbox) not in identified]
         for feed in new:
             self._query(self._feeds.learn, feed)
         if new:  # another worker may have been first
             self._compare(found)
-        self._accepted |= {_key(feed.outbox): feed.identities for feed in found}
+        self._accepted |= {feed_key(feed.outbox): feed.identities for feed in found}
 
     def _compare(self, found: Collection[Feed]) -> list[Feed]:
         """Return the stored feeds, or raise `OutboxRefused`."""
@@ -172,10 +140,6 @@ class FeedGuard:
         """Tell the producer's status, which may be unable to read this database."""
         with suppress(TransportError):
             self._reports.write_refused_topics(self._consumer.name, topics)
-
-
-def _key(outbox: KnownOutbox) -> _Key:
-    return outbox.topic, outbox.name
 
 
 def _stream_key(stream: str) -> _Key:

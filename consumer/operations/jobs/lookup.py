@@ -15,7 +15,9 @@ from itertools import islice
 
 from consumer.ledger import Connection, FailedMessage, Operations, Selection, registered_queues
 from consumer.ledger.admission import JOB_STATUS
+from consumer.ledger.feeds import topics_of
 from consumer.ledger.operator.actions import placeholder_consumer
+from consumer.ledger.owners import find_refused
 from consumer.ledger.session import read_only_snapshot
 from outbox import envelope
 from outbox.envelope import QUEUE_PREFIX
@@ -148,6 +150,14 @@ class JobAdmin:
         if name not in consumers:
             hint = "; use the name passed to Consumer(…), not MODULE:NAME" if ":" in name else ""
             raise self._not_found("queue consumer", name, consumers, hint)
+
+    def check_outbox(self, consumer: str) -> None:
+        """Call `check_outbox` for a consumer's queues, unless Redis is unavailable."""
+        if self.redis_error is None:
+            try:
+                check_outbox(self.connection, self.schema, self.lists, consumer, self.queues_of(consumer))
+            except TransportError as error:
+                self.redis_error = error
 
     def _not_found(self, kind: str, name: str, known: Iterable[str], hint: str = "") -> SettingsError:
         if self.redis_error:
@@ -293,6 +303,29 @@ class JobAdmin:
                 for job in islice(self.jobs(queue, status), _PAGE):
                     ids.append(str(job.id if isinstance(job, JobState) else job[2].event_id))
         return _suggest(text, ids)
+
+
+def check_outbox(
+    connection: Connection, schema: str, lists: ListTransport, consumer: str, queues: Collection[str]
+) -> None:
+    """Call before a cancellation, which would otherwise remove the jobs of another environment from its Redis.
+
+    Raises:
+        SettingsError: The consumer's workers would refuse the outbox of one of the queues.
+        TransportError: Redis is unavailable.
+    """
+    if not schemas.is_readable(connection, schema, "consumer_outboxes"):  # an application's role need not read it
+        return
+    topics = {QUEUE_PREFIX + queue for queue in queues}
+    feeds = find_refused(connection, lists, consumer, schema)
+    refused = [feed for feed in feeds if feed.outbox.topic in topics and not feed.outbox.retired]
+    if refused:
+        raise SettingsError(
+            f"consumer {consumer} refuses the outbox that publishes {', '.join(topics_of(refused))} in this Redis, "
+            "because another one has fed its database, so no job was cancelled. Check that DATABASE_URL, REDIS_URL and "
+            "OUTBOX_KEY_PREFIX belong to the same environment. If they do, and the producer's database was recreated, "
+            f"run: consumer adopt {consumer}"
+        )
 
 
 @contextmanager
