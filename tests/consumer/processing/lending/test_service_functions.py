@@ -88,20 +88,16 @@ WRITES = {
 
 
 @pytest.mark.parametrize("write", WRITES)
-@pytest.mark.parametrize(
-    ("block", "outcome", "notes"),
-    [(closing, "retry", []), (lambda session: session.begin(), "applied", ["service"])],
-    ids=["close", "begin"],
-)
-def test_work_abandoned_after_an_earlier_commit_is_never_committed(bank, block, outcome, notes, write):
+@pytest.mark.parametrize("block", [closing, lambda session: session.begin()], ids=["close", "begin"])
+def test_work_abandoned_after_an_earlier_commit_is_never_committed(bank, block, write):
     def handle(event, session):
         commits(session)
         with suppress(ValueError), block(session):
             WRITES[write](session)
             raise ValueError
 
-    assert bank.run(handle) == [outcome]
-    assert bank.notes == notes
+    assert bank.run(handle) == ["retry"]
+    assert bank.notes == []
 
 
 def test_closing_after_reads_releases_objects_and_applies_the_event(bank):
