@@ -116,6 +116,7 @@ def test_consumer_with_another_class_sees_the_same_unset_fields():
     assert envelope(PATCHED(NAME), Person).payload.model_fields_set == {"name"}
 
 
+@pytest.mark.long
 def test_many_varied_models_keep_their_unset_fields():
     forms = [Address(), Address(city="A"), Address(street="B"), Address(city=None, street=None)]
     addresses = [forms[n * n % 7 % 4] for n in range(10_000)]

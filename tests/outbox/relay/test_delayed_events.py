@@ -88,6 +88,7 @@ def test_check_continues_at_once_after_its_time_slice(site, monkeypatch):
         assert site.waiting() == waiting
 
 
+@pytest.mark.long
 def test_burst_is_released_while_its_first_events_are_published(site, monkeypatch):
     monkeypatch.setattr("outbox.relay.delayed_events._PAGE", 2)
     monkeypatch.setattr("outbox.relay.context._TIME_SLICE_SECONDS", 3600)
@@ -96,6 +97,7 @@ def test_burst_is_released_while_its_first_events_are_published(site, monkeypatc
     assert sorted(site.ids()) == burst
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(("limit", "first_page"), [(1, 1), (2500, 3)])
 def test_large_events_are_released_in_smaller_pages(site, monkeypatch, limit, first_page):
     monkeypatch.setattr("outbox.store.delayed._RELEASE_BYTES", limit)
@@ -107,6 +109,7 @@ def test_large_events_are_released_in_smaller_pages(site, monkeypatch, limit, fi
     assert site.ids() == events[::-1]
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("failing_page", [1, 2], ids=["before publishing", "while publishing"])
 @pytest.mark.parametrize("is_reply_lost", [False, True])
 def test_crash_around_the_release_with_redis_losing_its_data(site, monkeypatch, is_reply_lost, failing_page):
@@ -133,6 +136,7 @@ def test_crash_around_the_release_with_redis_losing_its_data(site, monkeypatch, 
     assert (site.outbox(), site.ids()) == (deadlines, deadlines)
 
 
+@pytest.mark.long
 def test_relay_skips_the_event_that_another_is_releasing(site):
     relay = site.relay()
     drain(relay)
@@ -187,6 +191,7 @@ DROP_TRIGGER = "DROP TRIGGER own_rule ON public.outbox"
 OWN_CONSTRAINT = "ALTER TABLE public.outbox ADD CONSTRAINT own_rule CHECK (topic <> 'refused')"
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("add_rule", "drop_rule"),
     [
@@ -214,6 +219,7 @@ def test_refused_event_waits_and_holds_up_no_other_topic(site, caplog, add_rule,
     assert site.ids("refused") == refused
 
 
+@pytest.mark.long
 def test_refused_event_lets_earlier_ones_pass_and_is_then_tried_alone_once_a_minute(site, monkeypatch):
     monkeypatch.setattr("outbox.relay.delayed_events._PAGE", 8)
     site.db.execute("ALTER TABLE public.outbox ADD CONSTRAINT own_rule CHECK (key <> 'refused')")
@@ -246,6 +252,7 @@ def test_failed_fence_is_not_taken_for_a_refusal(site):
     assert not is_refusal(raised.value)
 
 
+@pytest.mark.long
 def test_relay_that_loses_its_privileges_publishes_the_rest_and_resumes(site):
     role = f"relay_{uuid.uuid4().hex}"
     site.db.execute(f"CREATE ROLE {role}; GRANT ALL ON ALL TABLES IN SCHEMA public TO {role}")

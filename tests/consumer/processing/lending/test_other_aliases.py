@@ -76,6 +76,7 @@ def test_write_through_an_alias_is_refused(bank, consumer, second):
     assert (customers(bank), bank.column("SELECT type FROM outbox")) == ([], [])
 
 
+@pytest.mark.long
 def test_refused_block_runs_no_commit_callback(bank, second):
     called = []
 
@@ -90,10 +91,12 @@ def test_refused_block_runs_no_commit_callback(bank, second):
     assert (called, bank.notes) == ([], ["other"])
 
 
+@pytest.mark.long
 def test_write_through_an_engine_is_refused(bank):
     assert_refused(bank, run(bank, new_consumer(), lambda event: commit(bank.engine(), INSERT)))
 
 
+@pytest.mark.long
 def test_write_in_a_thread_with_its_own_connection_is_refused(bank):
     def service():
         try:
@@ -111,6 +114,7 @@ def test_write_in_a_thread_with_its_own_connection_is_refused(bank):
     assert "sync_to_async" in error(bank)
 
 
+@pytest.mark.long
 def test_work_that_writes_nothing_is_not_refused(bank, consumer, second):
     create("a")
 
@@ -129,6 +133,7 @@ def test_work_that_writes_nothing_is_not_refused(bank, consumer, second):
     assert (run(bank, consumer, handle), bank.notes) == (["applied"], [])
 
 
+@pytest.mark.long
 def test_alias_of_another_database_is_not_refused(bank, consumer, second, empty_database_url):
     with Bank(empty_database_url) as elsewhere:
         second.settings_dict["NAME"] = elsewhere.connection.info.dbname
@@ -136,6 +141,7 @@ def test_alias_of_another_database_is_not_refused(bank, consumer, second, empty_
         second.close()
 
 
+@pytest.mark.long
 def test_commit_callback_and_separate_transaction_are_not_refused(bank, second):
     def handle(event):
         with separate_transaction():
@@ -157,6 +163,7 @@ def test_separate_transaction_does_not_wait_for_the_event_forever(bank, second, 
     assert "waiting for a lock" in error(bank)
 
 
+@pytest.mark.long
 def test_coroutines_separate_transaction_serves_an_engine_but_not_the_async_orm(bank):
     async def with_engine(event):
         with separate_transaction():
@@ -171,6 +178,7 @@ def test_coroutines_separate_transaction_serves_an_engine_but_not_the_async_orm(
     assert "would have no effect" in error(bank)
 
 
+@pytest.mark.long
 def test_database_cache_is_not_refused(bank, monkeypatch):
     backend = {"BACKEND": "django.core.cache.backends.db.DatabaseCache", "LOCATION": "page_cache"}
     monkeypatch.setattr(settings, "CACHES", {**settings.CACHES, "pages": backend})

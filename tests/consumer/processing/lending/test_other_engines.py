@@ -153,6 +153,7 @@ def test_recording_on_another_engine_is_refused(sync_app, bank):
     assert bank.column("SELECT type FROM outbox") == []
 
 
+@pytest.mark.long
 def test_rehearsal_refuses_it_too(app, bank):
     consumer = app.consumer()
     consumer.on("e")(app.adapted(committing(second_engine(app), INSERT)))
@@ -201,11 +202,13 @@ def test_write_that_is_rolled_back_is_not_refused(app, bank):
     assert (app.run(handle), bank.notes) == (["applied"], [])
 
 
+@pytest.mark.long
 def test_maintenance_in_autocommit_mode_is_not_refused(app, bank):
     other = second_engine(app, "AUTOCOMMIT")
     assert app.run(committing(other, "VACUUM ANALYZE entries")) == ["applied"]
 
 
+@pytest.mark.long
 @modes
 def test_other_databases_are_not_refused(app, bank, empty_database_url, isolation):
     sqlite = create_engine("sqlite://", poolclass=NullPool)

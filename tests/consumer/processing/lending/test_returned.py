@@ -89,6 +89,7 @@ def test_round_trips_of_a_lone_event(app, bank, tmp_path, order, expected, is_re
     assert (tmp_path / "trace").read_bytes().count(b"ReadyForQuery") == expected - is_returned
 
 
+@pytest.mark.long
 @CASES
 @pytest.mark.parametrize("body", ["refused", "\0"])
 def test_error_fails_only_its_own_event(bank, driver, form, body):
@@ -243,6 +244,7 @@ def test_wrapper_sees_its_error(app, bank):
     assert len(seen) == 1
 
 
+@pytest.mark.long
 @pytest.mark.usefixtures("late_statement_timeout")
 def test_timeout_covers_it(app, bank):
     slow = Execute("INSERT INTO notes (body) SELECT count(*) FROM pg_sleep(%s)", [30])

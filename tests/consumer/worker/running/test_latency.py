@@ -40,15 +40,18 @@ def hours_of_latency(database_url, redis_url, prefix):
     return measure
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(("hours_overdue", "expected"), [(1, 1), (48, 24)])
 def test_delay_of_an_event_is_no_latency(hours_of_latency, hours_overdue, expected):
     assert hours_of_latency(run_at=datetime.now(UTC) - hours_overdue * HOUR) == expected
 
 
+@pytest.mark.long
 def test_malformed_due_time_is_disregarded(hours_of_latency):
     assert hours_of_latency(headers={"outboxrunat": "soon"}) == 24
 
 
+@pytest.mark.long
 def test_delayed_event_may_use_every_header(hours_of_latency):
     headers = {f"h{number}": "" for number in range(32)}
     assert hours_of_latency(run_at=datetime.now(UTC) - HOUR, headers=headers) == 24
