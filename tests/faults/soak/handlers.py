@@ -106,11 +106,13 @@ def consumer(name: str, credit: Handler = credit, order: Order = Order.ANY) -> C
 ledger, billing = consumer("ledger"), consumer("billing")
 ordered_ledger = consumer("ledger", credit_in_two_steps, Order.KEY)
 #: Joins after events have been trimmed, each time under a new name.
-late = Consumer(os.environ.get("SOAK_CONSUMER", "late"), topics=[TOPIC])
+late = Consumer(os.environ.get("SOAK_CONSUMER", "late"), topics=[TOPIC], database=service and service.database)
 
 
-@late.on("credited", order=Order.ANY)
-@late.on(LATEST, order=Order.ANY)
 def record_late_effect(event: Envelope, session: Session) -> None:
     values = {"consumer": late.name, "id": event.id}
     session.execute(text("INSERT INTO public.late_effects VALUES (:consumer, :id)"), values)
+
+
+for _type in ("credited", LATEST):
+    late.on(_type, order=Order.ANY)(service.handler(record_late_effect) if service else record_late_effect)
