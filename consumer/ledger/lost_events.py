@@ -56,7 +56,7 @@ class LostEvents(ConsumerQueries):
     def revoke_version(self, connection: Connection, entity: Entity, version: int) -> None:
         """Let a committed event take the version of a lost one, if that is the last applied. Revoke the highest first.
 
-        A sequence resumes at that version. Otherwise the previous version is unknown, and the next event applies.
+        A sequence resumes at that version. Otherwise the previous version is unknown, and any later event applies.
         """
         statement = """
             UPDATE {entity_versions} SET version = CASE WHEN type = '' THEN %(version)s - 1 END

@@ -71,6 +71,12 @@ class Origin(NamedTuple):
             return not is_tie
         return position >= other_position
 
+    def precedes_entry(self, stream_id: str) -> bool:
+        """Whether this event is known to have been published before a stream entry."""
+        position = _position(self.stream_id)
+        other_position = _position(stream_id)
+        return position is not None and other_position is not None and position < other_position
+
 
 def _is_uuid7(event_id: str) -> bool:
     """Check the version and the variant. `UUID.version` is slower."""

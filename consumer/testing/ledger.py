@@ -56,6 +56,9 @@ class MemoryVersions:
     def lock(self, _: object, entities: Iterable[Entity], _lock_seconds: float) -> dict[Entity, StoredVersion | None]:
         return {entity: self.applied.get(entity) for entity in entities}
 
+    def revoked(self, _: object, _entities: Iterable[Entity]) -> dict[Entity, tuple[int, str]]:
+        return {}  # a rehearsal has no failover
+
     def of_each_type(self, _: object, _topic: str, _keys: Sequence[str]) -> dict[Entity, StoredVersion]:
         """Return nothing: a rehearsal's handlers keep their options, so no type is ahead of its shared version."""
         return {}

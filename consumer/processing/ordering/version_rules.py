@@ -57,7 +57,9 @@ class VersionRules:
             return {item: self._admit_next(raw, item, entity, stored[entity])}
         if entity.is_shared:
             self._include_sharing_types(raw, stored)
-        return self._admit_latest(raw, items, stored)
+        overtaken = self._overtaken_by_lost_events(raw, items, stored)
+        rest = [item for item in items if item not in overtaken]
+        return dict.fromkeys(overtaken, STALE) | self._admit_latest(raw, rest, stored)
 
     # --- Order.LATEST ---
 
@@ -81,6 +83,25 @@ class VersionRules:
         if doubtful:
             outcomes |= self._examine(raw, [item for item in rest if item.entity in doubtful], lock_seconds)
         return outcomes
+
+    def _overtaken_by_lost_events(
+        self, raw: Connection, items: Sequence[Item], stored: Mapping[Entity, StoredVersion | None]
+    ) -> set[Item]:
+        """Return the items that precede an applied event whose version was revoked, because a failover had lost it.
+
+        The version before that event is unknown, and may be higher than theirs. If it is not, a repair applies them.
+        """
+        unknown = {item.entity for item in items if item.entity and stored[item.entity] is None}
+        if not unknown:
+            return set()
+        revoked = self._ledger.versions.revoked(raw, unknown)
+        overtaken = set()
+        for item in items:
+            if item.entity in revoked and not _is_forced(item):
+                version, stream_id = revoked[item.entity]
+                if item.version < version and item.origin.precedes_entry(stream_id):
+                    overtaken.add(item)
+        return overtaken
 
     def _admit_latest(
         self, raw: Connection, items: Sequence[Item], stored: Mapping[Entity, StoredVersion | None]

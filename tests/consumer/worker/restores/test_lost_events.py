@@ -178,6 +178,51 @@ def test_committed_event_applies_after_an_applied_lost_one(failover, order):
     assert failover.letters() == letters
 
 
+def retry_after_losing(failover, order, committed_versions, lost_version):
+    """Retry version 2 once the applied, lost version has been revoked. Return the worker and both lists of IDs."""
+    worker, committed = begin(failover, order)
+    refused[2] = RuntimeError
+    committed += failover.publish(order, *committed_versions)
+    failover.run(worker)
+    failover.back_up()
+    lost = failover.publish(order, lost_version)
+    failover.own.db.execute("UPDATE message_failures SET next_attempt_at = now() + interval '1 day'")
+    failover.run(worker)
+    failover.fail_over()
+    loop_clock.advance(10)
+    failover.run(worker)
+    assert failover.letters() == [(*lost, "lost_applied")]
+    refused.clear()
+    failover.own.db.execute("UPDATE message_failures SET next_attempt_at = now()")
+
+    def has_retried():
+        loop_clock.advance(1)
+        worker.run_once()
+        return not failover.own.db.execute("SELECT FROM message_failures").fetchall()
+
+    eventually(has_retried)
+    return worker, committed, lost
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("order", [Order.LATEST, ACROSS_TYPES])
+def test_retry_does_not_overwrite_a_newer_version_after_a_lost_one_is_revoked(failover, order):
+    worker, (first, _, third), lost = retry_after_losing(failover, order, [2, 3], 4)
+    following = failover.publish(order, 4)
+    failover.run(worker)
+    assert failover.effects() == [first, third, *lost, *following]
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("order", [Order.LATEST, ACROSS_TYPES])
+def test_reconcile_applies_a_retry_that_only_a_lost_event_had_overtaken(failover, order):
+    worker, (first, second), lost = retry_after_losing(failover, order, [2], 3)
+    assert failover.effects() == [first, *lost]
+    failover.repair()
+    failover.run(worker)
+    assert failover.effects() == [first, *lost, second]
+
+
 @pytest.mark.long
 @pytest.mark.parametrize("redis_loses_data", [False, True])
 def test_resting_worker_reports_a_lost_event_within_five_seconds(failover, redis_loses_data):
