@@ -89,7 +89,8 @@ class VersionRules:
     ) -> set[Item]:
         """Return the items that precede an applied event whose version was revoked, because a failover had lost it.
 
-        The version before that event is unknown, and may be higher than theirs. If it is not, a repair applies them.
+        The version that was applied before that event is unknown, and may be higher than theirs. If one of them has
+        the newest committed version after all, ``consumer reconcile --repair`` applies it.
         """
         unknown = {item.entity for item in items if item.entity and stored[item.entity] is None}
         if not unknown:
@@ -97,7 +98,7 @@ class VersionRules:
         revoked = self._ledger.versions.revoked(raw, unknown)
         overtaken = set()
         for item in items:
-            if item.entity in revoked and not _is_forced(item):
+            if item.entity in revoked:
                 version, stream_id = revoked[item.entity]
                 if item.version < version and item.origin.precedes_entry(stream_id):
                     overtaken.add(item)

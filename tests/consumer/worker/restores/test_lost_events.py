@@ -179,9 +179,9 @@ def test_committed_event_applies_after_an_applied_lost_one(failover, order):
 
 
 def retry_after_losing(failover, order, committed_versions, lost_version):
-    """Retry version 2 once the applied, lost version has been revoked. Return the worker and both lists of IDs."""
+    """Retry the first of the versions once the lost one has been revoked. Return the worker and both lists of IDs."""
     worker, committed = begin(failover, order)
-    refused[2] = RuntimeError
+    refused[committed_versions[0]] = RuntimeError
     committed += failover.publish(order, *committed_versions)
     failover.run(worker)
     failover.back_up()
@@ -211,6 +211,12 @@ def test_retry_does_not_overwrite_a_newer_version_after_a_lost_one_is_revoked(fa
     following = failover.publish(order, 4)
     failover.run(worker)
     assert failover.effects() == [first, third, *lost, *following]
+
+
+@pytest.mark.long
+def test_retry_with_a_higher_version_than_the_lost_event_applies(failover):
+    _, (first, higher), lost = retry_after_losing(failover, Order.LATEST, [5], 4)
+    assert failover.effects() == [first, *lost, higher]
 
 
 @pytest.mark.long
