@@ -71,10 +71,12 @@ class Origin(NamedTuple):
             return not is_tie
         return position >= other_position
 
-    def precedes_entry(self, stream_id: str) -> bool:
-        """Whether this event is known to have been published before a stream entry."""
+    def may_precede(self, other: Origin) -> bool:
+        """Whether either the producers' clocks or the stream place this event first."""
+        if self < other:
+            return True
         position = _position(self.stream_id)
-        other_position = _position(stream_id)
+        other_position = _position(other.stream_id)
         return position is not None and other_position is not None and position < other_position
 
 

@@ -204,20 +204,22 @@ class Versions(ConsumerQueries):
             self._run_for_keys(connection, statement, self._batch_parameters(entities), len(entities))
         )
 
-    def revoked(self, connection: Connection, entities: Collection[Entity]) -> dict[Entity, tuple[int, str]]:
-        """Return the version and stream entry ID of each entity's last event, if that version has been revoked."""
+    def revoked(self, connection: Connection, entities: Collection[Entity]) -> dict[Entity, StoredVersion | None]:
+        """Return each entity's last applied event, if its version has been revoked. Uses the primary key."""
         statement = """
             SELECT stored.*
             FROM unnest((SELECT %(topics)s::text[]), (SELECT %(types)s::text[]), (SELECT %(keys)s::text[]))
                     AS batch (topic, type, key),
                 LATERAL (
-                    SELECT topic, type, key, event_version, stream_id FROM {entity_versions}
+                    SELECT topic, type, key, event_version, first_version, stream_id, state_digest, event_id::text,
+                        (date_part('epoch', recorded_at) * 1e6)::bigint
+                    FROM {entity_versions}
                     WHERE consumer = %(consumer)s AND topic = batch.topic AND type = batch.type AND key = batch.key
-                        AND version IS NULL AND event_version IS NOT NULL AND stream_id IS NOT NULL LIMIT 1
+                        AND version IS NULL AND event_version IS NOT NULL LIMIT 1
                 ) AS stored
         """
         rows = self._run_for_keys(connection, statement, self._batch_parameters(entities), len(entities))
-        return {Entity(topic, type, key): (version, stream_id) for topic, type, key, version, stream_id in rows}
+        return stored_versions(rows)
 
     def of_each_type(
         self, connection: Connection, topic: str, keys: Sequence[str]

@@ -41,9 +41,11 @@ class LostVersion:
     @property
     def correct(self) -> int | None:
         """The version to store. A sequence keeps `stored` until an event in the outbox shows where it continues."""
-        if self.applied is not None or not self.entity.is_sequence:
+        if self.applied is not None:
             return self.applied
-        return self.stored if self.lowest_suppressed is None else self.lowest_suppressed - 1
+        if self.lowest_suppressed is not None:
+            return self.lowest_suppressed - 1  # without a version, it would count as overtaken by the lost event
+        return self.stored if self.entity.is_sequence else None
 
 
 def find_lost_versions(

@@ -56,7 +56,7 @@ class MemoryVersions:
     def lock(self, _: object, entities: Iterable[Entity], _lock_seconds: float) -> dict[Entity, StoredVersion | None]:
         return {entity: self.applied.get(entity) for entity in entities}
 
-    def revoked(self, _: object, _entities: Iterable[Entity]) -> dict[Entity, tuple[int, str]]:
+    def revoked(self, _: object, _entities: Iterable[Entity]) -> dict[Entity, StoredVersion | None]:
         return {}  # a rehearsal has no failover
 
     def of_each_type(self, _: object, _topic: str, _keys: Sequence[str]) -> dict[Entity, StoredVersion]:

@@ -55,9 +55,9 @@ class VersionRules:
         if entity.is_sequence:
             [item] = items  # `on_batch` does not support it
             return {item: self._admit_next(raw, item, entity, stored[entity])}
+        overtaken = self._overtaken_by_lost_events(raw, items, stored)  # before another type supplies a version
         if entity.is_shared:
             self._include_sharing_types(raw, stored)
-        overtaken = self._overtaken_by_lost_events(raw, items, stored)
         rest = [item for item in items if item not in overtaken]
         return dict.fromkeys(overtaken, STALE) | self._admit_latest(raw, rest, stored)
 
@@ -87,7 +87,7 @@ class VersionRules:
     def _overtaken_by_lost_events(
         self, raw: Connection, items: Sequence[Item], stored: Mapping[Entity, StoredVersion | None]
     ) -> set[Item]:
-        """Return the items that precede an applied event whose version was revoked, because a failover had lost it.
+        """Return the items that may precede an applied event whose version was revoked, because it had been lost.
 
         The version that was applied before that event is unknown, and may be higher than theirs. If one of them has
         the newest committed version after all, ``consumer reconcile --repair`` applies it.
@@ -98,10 +98,10 @@ class VersionRules:
         revoked = self._ledger.versions.revoked(raw, unknown)
         overtaken = set()
         for item in items:
-            if item.entity in revoked:
-                version, stream_id = revoked[item.entity]
-                if item.version < version and item.origin.precedes_entry(stream_id):
-                    overtaken.add(item)
+            assert item.entity is not None
+            lost = revoked.get(item.entity)
+            if lost and item.version < lost.version and item.origin.may_precede(lost.origin):
+                overtaken.add(item)
         return overtaken
 
     def _admit_latest(

@@ -50,6 +50,8 @@ for order in Order:
 #: Takes the place of an order, whose name is the event type.
 ACROSS_TYPES = SimpleNamespace(name="ACROSS_TYPES")
 app.on(ACROSS_TYPES.name, order=Order.LATEST, across_types=True)(refuse)
+SHARING_TYPE = SimpleNamespace(name="SHARING_TYPE")
+app.on(SHARING_TYPE.name, order=Order.LATEST, across_types=True)(refuse)
 
 
 class Failover:
@@ -178,9 +180,9 @@ def test_committed_event_applies_after_an_applied_lost_one(failover, order):
     assert failover.letters() == letters
 
 
-def retry_after_losing(failover, order, committed_versions, lost_version):
+def retry_after_losing(failover, order, committed_versions, lost_version, *, first_type=None):
     """Retry the first of the versions once the lost one has been revoked. Return the worker and both lists of IDs."""
-    worker, committed = begin(failover, order)
+    worker, committed = begin(failover, first_type or order)
     refused[committed_versions[0]] = RuntimeError
     committed += failover.publish(order, *committed_versions)
     failover.run(worker)
@@ -214,6 +216,29 @@ def test_retry_does_not_overwrite_a_newer_version_after_a_lost_one_is_revoked(fa
 
 
 @pytest.mark.long
+def test_retry_stays_stale_although_another_type_still_has_a_lower_version(failover):
+    _, (first, _, third), lost = retry_after_losing(failover, ACROSS_TYPES, [2, 3], 4, first_type=SHARING_TYPE)
+    assert failover.effects() == [first, third, *lost]
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("order", [Order.LATEST, ACROSS_TYPES])
+def test_older_event_that_is_published_after_the_lost_one_stays_stale(failover, order):
+    worker, first = begin(failover, order)
+    second = failover.outbox.event(type=order.name, key="A", version=2)
+    third = failover.publish(order, 3)
+    failover.run(worker)
+    failover.back_up()
+    lost = failover.publish(order, 4)
+    failover.run(worker)
+    failover.fail_over()
+    failover.publish(order, 2, id=second.id)  # as when Redis has lost it unread
+    failover.run(worker)
+    assert failover.letters() == [(*lost, "lost_applied")]
+    assert failover.effects() == first + third + lost
+
+
+@pytest.mark.long
 def test_retry_with_a_higher_version_than_the_lost_event_applies(failover):
     _, (first, higher), lost = retry_after_losing(failover, Order.LATEST, [5], 4)
     assert failover.effects() == [first, *lost, higher]
@@ -223,6 +248,16 @@ def test_retry_with_a_higher_version_than_the_lost_event_applies(failover):
 @pytest.mark.parametrize("order", [Order.LATEST, ACROSS_TYPES])
 def test_reconcile_applies_a_retry_that_only_a_lost_event_had_overtaken(failover, order):
     worker, (first, second), lost = retry_after_losing(failover, order, [2], 3)
+    assert failover.effects() == [first, *lost]
+    failover.repair()
+    failover.run(worker)
+    assert failover.effects() == [first, *lost, second]
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("order", [Order.LATEST, ACROSS_TYPES])
+def test_reconcile_applies_an_overtaken_retry_whose_type_has_no_applied_event(failover, order):
+    worker, (first, second), lost = retry_after_losing(failover, order, [2], 3, first_type=Order.ANY)
     assert failover.effects() == [first, *lost]
     failover.repair()
     failover.run(worker)
