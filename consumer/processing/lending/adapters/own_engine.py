@@ -82,14 +82,17 @@ class SessionBind(OptionEngine):
         return hash(self._proxied)
 
     def connect(self) -> Connection:
-        return Connection(self._proxied, self._view())
+        scope = borrower(self.pool)
+        if scope is None:
+            return Connection(self._proxied)
+        view: Any = scope.checkouts.check_out()
+        connection = Connection(self._proxied, view)
+        scope.inherit_options(connection)
+        return connection
 
     def raw_connection(self) -> Any:
-        return self._view() or self._proxied.raw_connection()
-
-    def _view(self) -> Any:
         scope = borrower(self.pool)
-        return scope.checkouts.check_out() if scope else None
+        return scope.checkouts.check_out() if scope else self._proxied.raw_connection()
 
 
 def with_checked_endings(session: Any) -> Any:

@@ -79,12 +79,16 @@ def _on_begin(session: Session, _transaction: SessionTransaction, connection: Co
     if not scope.uses(connection.engine.pool):
         tracked.is_foreign = True
         tracked.other_connections.append(connection)
-    elif isinstance(pooled, PooledView) or connection is scope.owner.test_connection:
+        return
+    if isinstance(pooled, PooledView) or connection is scope.owner.test_connection:
         tracked.is_lent = True
     elif _must_stay_joined(scope, session) and session.bind is not connection:
         pooled.close()
         connection._dbapi_connection = scope.checkouts.check_out()  # type: ignore[assignment]  # a view
         tracked.is_lent = True
+        scope.inherit_options(connection)
+    if session is scope.session and scope.loan.is_own:
+        scope.latest_connection = connection
 
 
 def _must_stay_joined(scope: EngineScope, session: Session) -> bool:

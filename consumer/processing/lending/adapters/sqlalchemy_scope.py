@@ -24,6 +24,9 @@ from outbox.posix import register_at_fork
 _by_session: dict[Session, EngineScope] = {}
 # A child that a handler forks must not use its parent's connection.
 register_at_fork(after_in_child=_by_session.clear)
+#: The execution options that describe one transaction.
+_TRANSACTION_OPTIONS = ("isolation_level", "postgresql_readonly", "postgresql_deferrable")
+_UNSET = object()
 
 
 class Owner(Protocol):
@@ -51,6 +54,7 @@ class EngineScope(Scope):
         self.loan = loan
         self.checkouts = checkouts
         self.session = None
+        self.latest_connection: Connection | None = None  # of `session`, if the consumer has no ``database``
         self.needs_closing = False
         self.sessions: dict[Session, TrackedSession] = {}
         self.unflushed: set[Session] = set()  # when the handler returned; a teardown function may still commit them
@@ -125,6 +129,22 @@ class EngineScope(Scope):
     def commit_session(self) -> None:
         if self.session.in_transaction():
             self.session.commit()
+
+    def inherit_options(self, connection: Connection) -> None:
+        """Give a new Connection the execution options of `latest_connection`, except those that it has set itself.
+
+        A Session gets a new Connection for each transaction, and would lose the tenant in its ``schema_translate_map``.
+        """
+        if self.latest_connection is None:
+            return
+        defaults = connection.engine.get_execution_options()
+        current = connection.get_execution_options()
+        inherited: dict[str, Any] = {}
+        for name, value in self.latest_connection.get_execution_options().items():
+            if name not in _TRANSACTION_OPTIONS and current.get(name, _UNSET) is defaults.get(name, _UNSET):
+                inherited[name] = value
+        if inherited:
+            connection.execution_options(**inherited)
 
     def driver_sql(self, statement: object) -> str | None:
         return driver_sql(statement, self.session, self.owner.lending_engine)
