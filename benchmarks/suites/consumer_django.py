@@ -18,7 +18,7 @@ from benchmarks.harness.measure import Bench
 from benchmarks.reporting.report import serialize
 from benchmarks.suites.consumer import EVENT_TYPE, Variant, compare, worker
 from benchmarks.workload.handlers import Consume
-from consumer import Consumer, Envelope
+from consumer import Consumer, Envelope, Order
 from outbox.cli.commands import tune_gc
 
 Handler = Callable[[Envelope], None]
@@ -67,7 +67,7 @@ def _wallet_update() -> Handler:
 def _worker(update: Handler, bench: Bench, topic: str) -> AbstractContextManager[Consume]:
     consumer = Consumer(topic, topics=[topic], database="default")
 
-    @consumer.on(EVENT_TYPE)
+    @consumer.on(EVENT_TYPE, order=Order.ANY)
     def credit(event: Envelope) -> None:
         with transaction.atomic():
             update(event)

@@ -36,7 +36,7 @@ def test_faults_are_measured_and_tabulated(monkeypatch: pytest.MonkeyPatch) -> N
     monkeypatch.setattr(recovery, "_SERVER_OUTAGE_SECONDS", 0)
     monkeypatch.setattr(recovery, "_AFTERMATH_SECONDS", 0)
     measurements = list(recovery.measure("standalone", ["only relay killed", "Redis restarted", "Redis failover"]))
-    results = {"suites": {"recovery": {"sides": report.summary([measurements]), "date": ""}}}
+    results = {"suites": {"recovery": {"sides": report.summary([measurements]), "date": ""}}, "versions": {}}
     monkeypatch.setattr(manual, "setting", lambda _: [])
     heading, *rows, _ = manual.markdown(results, "recovery")
     assert heading.startswith("|  | standalone |")
