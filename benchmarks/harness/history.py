@@ -22,7 +22,7 @@ from psycopg import sql
 
 from benchmarks.harness.environments import ROOT, Unavailable, running
 from benchmarks.harness.measure import Bench, value
-from benchmarks.workload.history import remind
+from benchmarks.workload.history import bounce, remind
 from outbox import jobs
 from outbox.postgres import schema
 
@@ -37,6 +37,7 @@ class Size(NamedTuple):
 #: The number of events that the workers may lag behind, which keeps the streams below their length limit.
 _STEP = 50_000
 _STALL_SECONDS = 120.0
+_RELAY = f"{sys.executable} -m outbox relay"
 #: The IDs ascend, like those of the writer. A key has ten events, and each request has one.
 _RECORD = """
     INSERT INTO {table} (event_id, topic, type, key, data, headers {due_column})
@@ -71,15 +72,28 @@ class Site:
     """A site and some of its data.
 
     Attributes:
-        workers: Closing it stops them.
+        relay, workers: Closing one stops its process.
         names: Values for the placeholders of commands and URLs.
     """
 
     bench: Bench
     environment: dict[str, str]
     db: psycopg.Connection[Any]
+    relay: ExitStack
     workers: ExitStack
     names: dict[str, str]
+
+    def start_relay(self) -> None:
+        """Start the relay again after it was stopped."""
+        self.relay.enter_context(running(_RELAY, self.environment))
+
+    def add_dead_job(self) -> uuid.UUID:
+        """Have the workers dead-letter a job, and return its ID."""
+        dead_letters = value(self.db, "SELECT count(*) FROM dead_letters")
+        job = bounce.job()
+        jobs.enqueue(self.bench.valkey, job, prefix="")
+        _wait_for_rows(self.db, "dead_letters", dead_letters + 1)
+        return job.id
 
 
 @contextmanager
@@ -96,7 +110,8 @@ def running_site(size: Size) -> Iterator[Site]:
             "TOPICS": str(size.topics),
         }
         db = stack.enter_context(psycopg.connect(bench.postgres, autocommit=True))
-        stack.enter_context(running(f"{sys.executable} -m outbox relay", environment))
+        relay = stack.enter_context(ExitStack())
+        relay.enter_context(running(_RELAY, environment))
         workers = stack.enter_context(ExitStack())
         consumers = "benchmarks.workload.history:billing benchmarks.workload.history:mailer"
         workers.enter_context(running(f"{sys.executable} -m consumer run {consumers}", environment))
@@ -105,7 +120,8 @@ def running_site(size: Size) -> Iterator[Site]:
         job_id = _add_delayed_work(db, bench.valkey, size)
         db.execute("VACUUM ANALYZE")
         db.execute("CHECKPOINT")
-        yield Site(bench, environment, db, workers, _names(db, job_id))
+        names = _names(db, job_id) | {"jobs": str(size.events // 1000 * 100)}
+        yield Site(bench, environment, db, relay, workers, names)
 
 
 def _record(db: psycopg.Connection[Any], size: Size, type: str, numbers: range, *, is_delayed: bool = False) -> None:

@@ -1,12 +1,15 @@
-"""Time each command, dashboard page and Python call on a small and a large site.
+"""Time each command, dashboard page, dashboard action and Python call on a small and a large site.
 
 The sites are measured one after the other, each on its own servers. A command or page is timed once, with cold caches
 in the library and warm ones in PostgreSQL. A command's time includes the start of its interpreter. Requires Linux.
+
+Each size is built twice, because the bulk commands and the dashboard's actions use up the same rows.
 """
 
 from __future__ import annotations
 
 import argparse
+import json
 import os
 import secrets
 import shlex
@@ -17,15 +20,19 @@ import time
 import tracemalloc
 import uuid
 from collections.abc import Callable, Iterator
-from contextlib import chdir
-from typing import NamedTuple
+from contextlib import chdir, contextmanager
+from typing import IO, NamedTuple
 from unittest.mock import patch
+from urllib.parse import urlsplit
 
 from werkzeug.test import Client
 
-from benchmarks.harness.environments import ROOT, Unavailable
+from benchmarks.harness.dashboard import running_dashboard
+from benchmarks.harness.environments import ROOT, Unavailable, running
 from benchmarks.harness.history import Site, Size, running_site
-from benchmarks.harness.processes import peak_memory_bytes
+from benchmarks.harness.measure import value
+from benchmarks.harness.processes import peak_memory_bytes, process_tree
+from benchmarks.workload import repairs
 from benchmarks.workload.history import mailer, remind
 from consumer import first_time
 from consumer.dashboard import wsgi_app
@@ -44,14 +51,6 @@ NOT_TIMED = {
         "consumer run",
         "consumer clone",
         "consumer resync",
-    ),
-    "it runs until it is stopped": ("outbox dev", "outbox dashboard", "outbox top"),
-    "the sites lack what it acts on": (
-        "outbox retire",
-        "consumer adopt",
-        "consumer forget",
-        "consumer gaps dismiss",
-        "consumer jobs requeue",
     ),
     "it reads no data": ("/static/<path:filename>",),
 }
@@ -105,6 +104,14 @@ CHANGING_COMMANDS = (
     "outbox new-epoch --yes",
     "outbox drop-group billing --force --yes",
 )
+_TOP = "outbox top"
+_DASHBOARD = "outbox dashboard"
+_DEV = "outbox dev {billing} --no-reload"
+#: Without --force, the site's delayed events would prevent it.
+_RETIRE = "outbox retire --force --json"
+#: Each of these has a function of its own, which checks its result.
+SPECIAL_COMMANDS = (_TOP, _DASHBOARD, _DEV, _RETIRE)
+SESSION_ACTIONS = ("/login", "/logout")
 PAGES = (
     "/",
     "/topics",
@@ -133,22 +140,24 @@ PAGES = (
 )
 #: A Python call is too short to be timed singly.
 _REPETITIONS = 200
+_START_TIMEOUT_SECONDS = 120.0
 
 
 class Cost(NamedTuple):
-    """`memory_bytes` is the peak resident memory of a command, or the peak of what a page or a call allocates."""
+    """`memory_bytes` is the peak resident memory of a command or an action, or the peak allocation of the others."""
 
     seconds: float
     memory_bytes: int
 
 
 def measure(size: Size) -> dict[str, Cost]:
-    """Return the cost of each operation on a new site."""
+    """Return the cost of each operation on new sites of this size."""
     costs = {}
-    with running_site(size) as site, patch.dict(os.environ, site.environment), chdir(ROOT):
-        for name, cost in _operations(site):
-            print(f"    {name}: {cost.seconds:.3f} s", file=sys.stderr, flush=True)
-            costs[name] = cost
+    for operations in (_operations, _further_operations):
+        with running_site(size) as site, patch.dict(os.environ, site.environment), chdir(ROOT):
+            for name, cost in operations(site):
+                print(f"    {name}: {cost.seconds:.3f} s", file=sys.stderr, flush=True)
+                costs[name] = cost
     return costs
 
 
@@ -164,13 +173,122 @@ def _operations(site: Site) -> Iterator[tuple[str, Cost]]:
         yield command, _run(site, command)
 
 
-def _run(site: Site, command: str) -> Cost:
-    text = command.format(**site.names, application=_APPLICATION, billing=f"{_APPLICATION}:billing")
+def _further_operations(site: Site) -> Iterator[tuple[str, Cost]]:
+    yield _TOP, _top(site)
+    yield from _dashboard_session(site)
+    yield f"POST {repairs.RUN_NOW.text}", _post(site, repairs.RUN_NOW)
+    site.names["dead_job"] = str(site.add_dead_job())
+    site.workers.close()
+    site.relay.close()
+    yield _DEV, _dev(site)
+    site.start_relay()
+    for action in repairs.ACTIONS:
+        yield f"POST {action.text}", _post(site, action)
+    for command in repairs.COMMANDS:
+        with _verified(site, command):
+            cost = _run(site, command.text)
+        yield command.text, cost
+    site.relay.close()
+    yield _RETIRE, _retire(site)
+
+
+@contextmanager
+def _verified(site: Site, repair: repairs.Repair) -> Iterator[None]:
+    """Prepare a repair, and raise `Unavailable` unless the block has work to do and does all of it."""
+    if repair.setup:
+        site.db.execute(repair.setup)
+        site.db.execute("VACUUM ANALYZE message_failures")  # some setups rewrite every row
+    [(before,)] = site.db.execute(repair.remaining, site.names)
+    if before <= 0:
+        raise Unavailable(f"{repair.text} has nothing to do")
+    yield
+    [(after,)] = site.db.execute(repair.remaining, site.names)
+    if after:
+        raise Unavailable(f"{repair.text} left {after} of {before} items")
+
+
+def _post(site: Site, action: repairs.Repair) -> Cost:
+    """Submit an action to a new dashboard, and confirm it again whenever it reaches its time limit."""
+    url = action.text.format(**site.names)
+    path = urlsplit(url).path
+    page = action.page or url
+    seconds = 0.0
+    with _verified(site, action), running_dashboard(site.environment) as dashboard:
+        dashboard.log_in()
+        while True:
+            submission = dashboard.submit(page, path)
+            seconds += submission.seconds
+            page = submission.location
+            if urlsplit(page).path != path:
+                return Cost(seconds, peak_memory_bytes(dashboard.pid))
+
+
+def _dashboard_session(site: Site) -> Iterator[tuple[str, Cost]]:
+    """Time a dashboard until it has served its login page, and then a login and a logout."""
+    login, logout = SESSION_ACTIONS
+    started = time.perf_counter()
+    with running_dashboard(site.environment) as dashboard:
+        yield _DASHBOARD, Cost(time.perf_counter() - started, peak_memory_bytes(dashboard.pid))
+        submission = dashboard.log_in()
+        yield f"POST {login}", Cost(submission.seconds, peak_memory_bytes(dashboard.pid))
+        if not dashboard.is_logged_in():
+            raise Unavailable("the login began no session")
+        submission = dashboard.submit("/", logout)
+        yield f"POST {logout}", Cost(submission.seconds, peak_memory_bytes(dashboard.pid))
+        if dashboard.is_logged_in():
+            raise Unavailable("the logout did not end the session")
+
+
+def _dev(site: Site) -> Cost:
+    """Time the command until its own relay and worker have applied an event. The site's must have stopped."""
+    event = Event(topic="topic-0", type="order.placed", payload={})
+    with site.db.transaction():
+        record(site.db, event)
+    applied = "SELECT count(*) FROM processed_messages WHERE consumer = 'billing' AND event_id = %s"
+    started = time.perf_counter()
+    with running(f"{sys.executable} -m {_fill(site, _DEV)}", site.environment) as pid:
+        while not value(site.db, applied, (event.id,)):
+            if time.perf_counter() - started > _START_TIMEOUT_SECONDS:
+                raise Unavailable("outbox dev applied no event")
+            time.sleep(0.01)
+        seconds = time.perf_counter() - started
+        return Cost(seconds, sum(map(peak_memory_bytes, process_tree(pid))))
+
+
+def _top(site: Site) -> Cost:
+    """Without a terminal, the command prints one snapshot and exits."""
+    cost, output = _run_with_output(site, _TOP)
+    if "billing" not in output or "topic-" not in output:
+        raise Unavailable(f"outbox top did not show the site: {output[-500:]}")
+    return cost
+
+
+def _retire(site: Site) -> Cost:
+    cost, output = _run_with_output(site, _RETIRE)
+    topics = {topic for (topic,) in site.db.execute("SELECT DISTINCT topic FROM outbox")}
+    if missing := topics - set(json.loads(output)["topics"]):
+        raise Unavailable(f"outbox retire omitted {len(missing)} of {len(topics)} topics")
+    return cost
+
+
+def _fill(site: Site, command: str) -> str:
+    return command.format(**site.names, application=_APPLICATION, billing=f"{_APPLICATION}:billing")
+
+
+def _run_with_output(site: Site, command: str) -> tuple[Cost, str]:
+    with tempfile.TemporaryFile() as output:
+        cost = _run(site, command, output)
+        output.seek(0)
+        return cost, output.read().decode()
+
+
+def _run(site: Site, command: str, output: IO[bytes] | int = subprocess.DEVNULL) -> Cost:
+    text = _fill(site, command)
     arguments = [sys.executable, "-m", *shlex.split(text)]
     memory_bytes = 0
     with tempfile.TemporaryFile() as errors:
         started = time.perf_counter()
-        with subprocess.Popen(arguments, stdin=subprocess.DEVNULL, stdout=subprocess.DEVNULL, stderr=errors) as process:
+        with subprocess.Popen(arguments, stdin=subprocess.DEVNULL, stdout=output, stderr=errors) as process:
             while process.poll() is None:
                 memory_bytes = max(memory_bytes, peak_memory_bytes(process.pid))
                 time.sleep(0.01)

@@ -7,4 +7,5 @@ of the ``consumer`` suite share `handlers`.
 one of ``writer``.
 `flow` has the producer and the consumers of the ``recovery`` suite, and `mixes` is the consumer of ``sharing``.
 `forms` has the handlers that ``checkouts`` compares.
+`history` has the consumers of ``interfaces``, and `repairs` has the changes that it verifies.
 """

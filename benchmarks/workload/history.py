@@ -27,3 +27,13 @@ def reject(event: Envelope) -> None:
 @mailer.task(type="remind")
 def remind(number: int) -> None:
     """Its jobs are not due during a measurement."""
+
+
+@mailer.task(type="bounce")
+def bounce() -> None:
+    raise Reject("the address does not exist")
+
+
+@mailer.periodic(cron="0 0 29 2 *", type="tidy")
+def tidy() -> None:
+    """It gives the dashboard a schedule to run, and is due only on leap days."""

@@ -1,4 +1,4 @@
-"""The ``interfaces`` suite times every command and page, or says why it does not."""
+"""The ``interfaces`` suite times every command, page and action, or says why it does not."""
 
 from __future__ import annotations
 
@@ -10,8 +10,9 @@ from flask import Flask
 from typer.main import get_command
 
 from benchmarks.suites import interfaces
+from benchmarks.workload import repairs
 from consumer.cli import app as consumer_app
-from consumer.dashboard.app import add_pages
+from consumer.dashboard.app import add_pages, create_app
 from outbox.cli import app as outbox_app
 from outbox.settings import DashboardSettings
 
@@ -28,7 +29,8 @@ def command_names(name: str, command: Any) -> Iterator[str]:
 
 def test_every_command_is_timed_or_exempt() -> None:
     names = {*command_names("outbox", get_command(outbox_app)), *command_names("consumer", get_command(consumer_app))}
-    lines = interfaces.COMMANDS + interfaces.CHANGING_COMMANDS
+    lines = interfaces.COMMANDS + interfaces.CHANGING_COMMANDS + interfaces.SPECIAL_COMMANDS
+    lines += tuple(command.text for command in repairs.COMMANDS)
     timed = {name for name in names if any(f"{line} ".startswith(f"{name} ") for line in lines)}
     assert names - timed == {name for name in NOT_TIMED if not name.startswith("/")}
 
@@ -41,3 +43,13 @@ def test_every_page_is_timed_or_exempt() -> None:
     timed = {routes.match(path, return_rule=True)[0].rule for path in paths}
     pages = {rule.rule for rule in app.url_map.iter_rules() if "GET" in (rule.methods or ())}
     assert pages - timed == {name for name in NOT_TIMED if name.startswith("/")}
+
+
+def test_every_action_is_timed() -> None:
+    settings = DashboardSettings(database_url="postgresql:///unused", redis_url="redis://localhost")
+    app = create_app(settings, "a token for this test", "public")
+    routes = app.url_map.bind("localhost")
+    urls = [*interfaces.SESSION_ACTIONS, repairs.RUN_NOW.text, *(action.text for action in repairs.ACTIONS)]
+    paths = [url.partition("?")[0].format(job=uuid.uuid4()) for url in urls]
+    timed = {routes.match(path, "POST", return_rule=True)[0].rule for path in paths}
+    assert timed == {rule.rule for rule in app.url_map.iter_rules() if "POST" in (rule.methods or ())}

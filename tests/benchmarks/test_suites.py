@@ -30,7 +30,7 @@ from benchmarks.suites import (
     tables,
     writer,
 )
-from benchmarks.workload import forms
+from benchmarks.workload import forms, repairs
 from tests.support.paths import ROOT
 
 pytestmark = pytest.mark.extended
@@ -162,11 +162,13 @@ def test_delayed_does_each_work_without_and_with_waiting_events(bench):
     assert all(without > 0 and waiting > 0 for [without], [waiting] in rates.values())
 
 
-@pytest.mark.timeout(300)
+@pytest.mark.timeout(600)
 def test_interfaces_times_each_operation():
     costs = interfaces.measure(interfaces.SMALL)
     _, _, *rows = interfaces.table(costs, costs)
     assert len(rows) > len(interfaces.COMMANDS + interfaces.CHANGING_COMMANDS + interfaces.PAGES)
+    assert {f"POST {action.text}" for action in repairs.ACTIONS} < costs.keys()
+    assert {*interfaces.SPECIAL_COMMANDS, *(command.text for command in repairs.COMMANDS)} < costs.keys()
     assert all(cost.memory_bytes for cost in costs.values())
 
 
