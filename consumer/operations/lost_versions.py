@@ -29,23 +29,31 @@ class LostVersion:
     Attributes:
         applied: The highest applied version among the events in the outbox.
         suppressed: ID and outbox position of the events above it that were stale or reused, by ascending version.
-        lowest_suppressed: The version of the first of them.
+        lowest_unapplied: The lowest version above `applied` that may still apply. A sequence counts only `suppressed`.
     """
 
     entity: Entity
     stored: int | None
     applied: int | None = None
     suppressed: list[tuple[uuid.UUID, int]] = field(default_factory=list)
-    lowest_suppressed: int | None = None
+    lowest_unapplied: int | None = None
 
     @property
     def correct(self) -> int | None:
         """The version to store. A sequence keeps `stored` until an event in the outbox shows where it continues."""
         if self.applied is not None:
             return self.applied
-        if self.lowest_suppressed is not None:
-            return self.lowest_suppressed - 1  # without a version, it would count as overtaken by the lost event
+        if self.lowest_unapplied is not None:
+            return self.lowest_unapplied - 1  # without a version, it would count as overtaken by the lost event
         return self.stored if self.entity.is_sequence else None
+
+    @property
+    def needs_repair(self) -> bool:
+        if self.suppressed:
+            return True
+        if self.stored is None:  # a worker has revoked it
+            return self.correct is not None
+        return self.stored > (self.applied or 0)
 
 
 def find_lost_versions(
@@ -87,9 +95,11 @@ def find_lost_versions(
                     each.applied = version
                 elif outcomes.get(event_id) == "stale" or event_id in reused:
                     each.suppressed.insert(0, (event_id, position))
-                    each.lowest_suppressed = version
+                    each.lowest_unapplied = version
+                elif not each.entity.is_sequence:
+                    each.lowest_unapplied = version
     for each in found.values():
-        if each.suppressed or (each.stored or 0) > (each.applied or 0):
+        if each.needs_repair:
             yield each
 
 

@@ -180,8 +180,8 @@ def test_committed_event_applies_after_an_applied_lost_one(failover, order):
     assert failover.letters() == letters
 
 
-def retry_after_losing(failover, order, committed_versions, lost_version, *, first_type=None):
-    """Retry the first of the versions once the lost one has been revoked. Return the worker and both lists of IDs."""
+def lose_before_a_retry(failover, order, committed_versions, lost_version, *, first_type=None):
+    """Revoke the lost version while the first of the others awaits a retry. Return the worker and both lists of IDs."""
     worker, committed = begin(failover, first_type or order)
     refused[committed_versions[0]] = RuntimeError
     committed += failover.publish(order, *committed_versions)
@@ -194,6 +194,10 @@ def retry_after_losing(failover, order, committed_versions, lost_version, *, fir
     loop_clock.advance(10)
     failover.run(worker)
     assert failover.letters() == [(*lost, "lost_applied")]
+    return worker, committed, lost
+
+
+def retry(failover, worker):
     refused.clear()
     failover.own.db.execute("UPDATE message_failures SET next_attempt_at = now()")
 
@@ -203,13 +207,13 @@ def retry_after_losing(failover, order, committed_versions, lost_version, *, fir
         return not failover.own.db.execute("SELECT FROM message_failures").fetchall()
 
     eventually(has_retried)
-    return worker, committed, lost
 
 
 @pytest.mark.long
 @pytest.mark.parametrize("order", [Order.LATEST, ACROSS_TYPES])
 def test_retry_does_not_overwrite_a_newer_version_after_a_lost_one_is_revoked(failover, order):
-    worker, (first, _, third), lost = retry_after_losing(failover, order, [2, 3], 4)
+    worker, (first, _, third), lost = lose_before_a_retry(failover, order, [2, 3], 4)
+    retry(failover, worker)
     following = failover.publish(order, 4)
     failover.run(worker)
     assert failover.effects() == [first, third, *lost, *following]
@@ -217,7 +221,8 @@ def test_retry_does_not_overwrite_a_newer_version_after_a_lost_one_is_revoked(fa
 
 @pytest.mark.long
 def test_retry_stays_stale_although_another_type_still_has_a_lower_version(failover):
-    _, (first, _, third), lost = retry_after_losing(failover, ACROSS_TYPES, [2, 3], 4, first_type=SHARING_TYPE)
+    worker, (first, _, third), lost = lose_before_a_retry(failover, ACROSS_TYPES, [2, 3], 4, first_type=SHARING_TYPE)
+    retry(failover, worker)
     assert failover.effects() == [first, third, *lost]
 
 
@@ -240,14 +245,16 @@ def test_older_event_that_is_published_after_the_lost_one_stays_stale(failover, 
 
 @pytest.mark.long
 def test_retry_with_a_higher_version_than_the_lost_event_applies(failover):
-    _, (first, higher), lost = retry_after_losing(failover, Order.LATEST, [5], 4)
+    worker, (first, higher), lost = lose_before_a_retry(failover, Order.LATEST, [5], 4)
+    retry(failover, worker)
     assert failover.effects() == [first, *lost, higher]
 
 
 @pytest.mark.long
 @pytest.mark.parametrize("order", [Order.LATEST, ACROSS_TYPES])
 def test_reconcile_applies_a_retry_that_only_a_lost_event_had_overtaken(failover, order):
-    worker, (first, second), lost = retry_after_losing(failover, order, [2], 3)
+    worker, (first, second), lost = lose_before_a_retry(failover, order, [2], 3)
+    retry(failover, worker)
     assert failover.effects() == [first, *lost]
     failover.repair()
     failover.run(worker)
@@ -255,11 +262,30 @@ def test_reconcile_applies_a_retry_that_only_a_lost_event_had_overtaken(failover
 
 
 @pytest.mark.long
+@pytest.mark.parametrize(("order", "first_type"), [(Order.LATEST, None), (ACROSS_TYPES, Order.ANY)])
+def test_retry_applies_if_the_repair_comes_first(failover, order, first_type):
+    worker, (first, second), lost = lose_before_a_retry(failover, order, [2], 3, first_type=first_type)
+    failover.repair()
+    retry(failover, worker)
+    assert failover.effects() == [first, *lost, second]
+
+
+@pytest.mark.long
+def test_older_retry_stays_stale_after_the_repair(failover):
+    worker, (first, _, third), lost = lose_before_a_retry(failover, Order.LATEST, [2, 3], 4)
+    failover.repair()
+    retry(failover, worker)
+    assert failover.effects() == [first, third, *lost]
+
+
+@pytest.mark.long
 @pytest.mark.parametrize("order", [Order.LATEST, ACROSS_TYPES])
 def test_reconcile_applies_an_overtaken_retry_whose_type_has_no_applied_event(failover, order):
-    worker, (first, second), lost = retry_after_losing(failover, order, [2], 3, first_type=Order.ANY)
+    worker, (first, second), lost = lose_before_a_retry(failover, order, [2], 3, first_type=Order.ANY)
+    retry(failover, worker)
     assert failover.effects() == [first, *lost]
     failover.repair()
+    failover.repair()  # as after an interruption
     failover.run(worker)
     assert failover.effects() == [first, *lost, second]
 
