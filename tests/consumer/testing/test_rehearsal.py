@@ -158,15 +158,19 @@ def scenario(name: str) -> list[Event]:
         return [*sets, sets[0], *newest, event("newest", key="l", version=1)]
     if name == "others":
         return [event("ignored"), event("unhandled"), event("misuse"), event("any"), event("unhandled", key=None)]
-    rng = random.Random(name)
-    made: list[Event] = []
-    while len(made) < 16:  # a single read, so that both sides get the same batch
+    return random_events(random.Random(name))
+
+
+def random_events(rng: random.Random) -> list[Event]:
+    """Create events in the order of their versions, as a rehearsal assumes, and return them in a random order."""
+    made = []
+    for version in sorted(rng.choices([1, 2, 3, 4], k=13)):
         type = rng.choice(["any", "impatient", "latest", "next", "set", "newest", "ignored", "unhandled", "misuse"])
         payload = rng.choice([None, None, None, "flaky", "bad", "reject"])
-        if made and rng.random() < 0.2:
-            made.append(rng.choice(made))
-        else:
-            made.append(event(type, payload, rng.choice("kl"), rng.randint(1, 4)))
+        has_version = type in ("latest", "next", "newest") or rng.random() < 0.1  # the others are then parked
+        made.append(event(type, payload, rng.choice("kl"), version if has_version else None))
+    made += rng.choices(made, k=3)  # 16 are a single read, so that both sides get the same batch
+    rng.shuffle(made)
     return made
 
 
