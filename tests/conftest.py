@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import gc
 import logging
+import os
 import signal
 from collections.abc import Callable, Generator, Iterator
 from contextlib import AbstractContextManager, ExitStack, closing, nullcontext
@@ -72,6 +73,15 @@ def _logging() -> Iterator[None]:
     for handler in list(logging.root.handlers):
         if isinstance(handler.formatter, JsonFormatter | TextFormatter):
             logging.root.removeHandler(handler)
+
+
+@pytest.fixture(autouse=True)
+def _consumer_schema() -> Iterator[None]:
+    """Undo the export of ``consumer run --schema``, if that command runs in the test process."""
+    was_set = "CONSUMER_SCHEMA" in os.environ
+    yield
+    if not was_set:
+        os.environ.pop("CONSUMER_SCHEMA", None)
 
 
 @pytest.fixture(scope="module", autouse=True)
