@@ -12,7 +12,7 @@ The first has all the oldest versions, which tend to be deployed together. Furth
 Sentinel and as a cluster. The last cells check that commands reject unsupported versions with an explanation.
 
 Missing servers and interpreters are installed from conda-forge with micromamba. Without it, those cells are reported as
-skipped. Results are cached in build/matrix, and passing cells are rerun only after the product changes.
+skipped. Results are cached in build/matrix. Until the product changes, another run repeats only the tests that failed.
 """
 
 from __future__ import annotations
@@ -280,13 +280,27 @@ def packages(interpreter: Path, cell: Cell) -> str:
 # --- running a cell ---
 
 
-def run_cell(cell: Cell) -> dict[str, int]:
+def failed_tests(log: Path, earlier: dict[str, int] | None) -> list[str]:
+    """Return the test functions that failed in a cell's earlier run, or nothing if they were not its only failures."""
+    if earlier is None or not log.exists():
+        return []
+    found = re.findall(r"^FAILED (tests/[^\s\[@]+)", log.read_text(errors="replace"), re.MULTILINE)
+    if len(found) != earlier["failed"]:
+        return []
+    return sorted(set(found))
+
+
+def run_cell(cell: Cell, earlier: dict[str, int] | None = None) -> dict[str, int]:
     """Run a cell and return its passed and failed counts. The soak counts as one test.
+
+    Args:
+        earlier: The counts of a run that failed on the same source.
 
     Raises:
         MissingDependency: The cell cannot run on this machine.
     """
     log = WORK / f"{cell.name}.log"
+    repeated = failed_tests(log, earlier)
     log.unlink(missing_ok=True)
     binaries, program, interpreter = postgres(cell.postgres), redis(cell.redis), python(cell.python)
     path = packages(interpreter, cell)
@@ -302,14 +316,18 @@ def run_cell(cell: Cell) -> dict[str, int]:
             "sentinel": ["-m", "", "-k", cell.redis],
             "cluster": ["-m", "", "-k", f"{cell.redis} and cluster"],
         }
-        tests = [*TESTS[cell.kind], *cell.more_tests, *selection[cell.kind]]
-        code = run([interpreter, "-m", "pytest", "-q", "--tb=short", "--durations=10", *tests], log, **environment)
+        tests = repeated or [*TESTS[cell.kind], *cell.more_tests]
+        options = ["-q", "--tb=short", "--durations=10", *selection[cell.kind]]
+        code = run([interpreter, "-m", "pytest", *options, *tests], log, **environment)
     summary = re.findall(r"^.* in [\d.]+s.*$", log.read_text(errors="replace"), re.MULTILINE)
     output = {
         what: int(number) for number, what in re.findall(r"(\d+) (passed|failed|error)", summary[-1] if summary else "")
     }
     failed = output.get("failed", 0) + output.get("error", 0)
     counts = {"passed": output.get("passed", 0), "failed": failed or int(code != 0)}
+    if earlier and repeated:
+        counts["passed"] = earlier["passed"] + earlier["failed"] - counts["failed"]
+        return counts
     broken = run([interpreter, "-c", SOAK, cell.kind, cell.redis, str(binaries)], log, PYTHONPATH=path)
     counts["failed" if broken else "passed"] += 1
     return counts
@@ -394,7 +412,7 @@ def main() -> int:
             return cell, found
         began = time.monotonic()
         try:
-            counts = {} if stopped.is_set() else run_cell(cell)
+            counts = {} if stopped.is_set() else run_cell(cell, found)
             return cell, counts | {"seconds": round(time.monotonic() - began)}
         except MissingDependency as error:
             return cell, str(error)
