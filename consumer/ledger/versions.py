@@ -103,16 +103,11 @@ _REPEAT = f"""
 #: tie in time, which only the stream can decide for IDs other than UUIDv7.
 _IS_PLAINLY_NEWER = "v.version < excluded.version AND (excluded.recorded_at <= v.recorded_at) IS NOT TRUE"
 #: Locks each entity in the order of the arrays, and advances it if it is plainly in order. An event that is not plainly
-#: newer than the row of each sharing type offers no version, so it only takes the lock.
+#: newer than the row of each sharing type offers no version, so it only takes the lock. It stores no ``event_version``
+#: either, which would make a new row look revoked.
 _ADVANCE_ENTITIES = f"""
     INSERT INTO {{entity_versions}} AS v ({EVENT_COLUMNS}, type, version)
-    SELECT %(consumer)s, topic, key, event_id, version, recorded_at, stream_id, state_digest, %(entity_type)s,
-        CASE WHEN NOT EXISTS (
-            SELECT FROM unnest(%(sharing_types)s::text[]) AS sharing (type) WHERE (
-                SELECT version >= batch.version OR recorded_at >= batch.recorded_at
-                FROM {{entity_versions}}
-                WHERE consumer = %(consumer)s AND topic = batch.topic AND type = sharing.type AND key = batch.key)
-        ) THEN version END
+    SELECT %(consumer)s, topic, key, event_id, offered, recorded_at, stream_id, state_digest, %(entity_type)s, offered
     FROM before, (
         -- Hiding the number of keys keeps the estimated cost too low for JIT compilation.
         SELECT *, to_timestamp(microseconds / 1e6::float8) AS recorded_at FROM unnest(
@@ -120,7 +115,15 @@ _ADVANCE_ENTITIES = f"""
             (SELECT %(ids)s::uuid[]), (SELECT %(microseconds)s::bigint[]), (SELECT %(stream_ids)s::text[]),
             (SELECT %(state_digests)s::bigint[])
         ) WITH ORDINALITY AS events (topic, key, version, event_id, microseconds, stream_id, state_digest, n)
-    ) AS batch
+    ) AS batch, LATERAL (
+        SELECT CASE WHEN NOT EXISTS (
+            SELECT FROM unnest(%(sharing_types)s::text[]) AS sharing (type) WHERE (
+                SELECT version >= batch.version OR recorded_at >= batch.recorded_at
+                FROM {{entity_versions}}
+                WHERE consumer = %(consumer)s AND topic = batch.topic AND type = sharing.type AND key = batch.key)
+        ) THEN batch.version END AS offered
+        OFFSET 0  -- evaluates it once for both columns
+    ) AS offer
     ORDER BY n
     ON CONFLICT (consumer, topic, type, key) DO UPDATE SET version = excluded.version, {STORE_EVENT}
     WHERE {_IS_PLAINLY_NEWER}
