@@ -115,18 +115,26 @@ def insert_expression(schema: str | None, rows: Sequence[InsertRow]) -> sqlalche
 
     from outbox.tables import outbox_table
 
+    outbox = outbox_table(schema or "public")
+    delayed_table = outbox.metadata.tables[f"{outbox.schema}.outbox_delayed"]
     delayed, immediate = _split(rows)
-    delayed_values = [dict(zip(_DELAYED_COLUMNS, row, strict=True)) for row in delayed]
+    delayed_values = [_anonymous_parameters(delayed_table, row) for row in delayed]
     values = [dict(zip(COLUMNS, row, strict=True)) for row in immediate]
     if schema is None:
         first = (delayed_values or values)[0]
         guarded_type = sqlalchemy.text(search_path.guarded(":first_type"))
-        first["type"] = guarded_type.bindparams(first_type=first["type"])
-    outbox = outbox_table(schema or "public")
+        first["type"] = guarded_type.bindparams(first_type=(delayed or immediate)[0][_TYPE])
     if not delayed:
         return sqlalchemy.insert(outbox).inline().values(values)
-    delayed_table = outbox.metadata.tables[f"{outbox.schema}.outbox_delayed"]
     waiting = postgresql.insert(delayed_table).inline().values(delayed_values).on_conflict_do_nothing()
     if not immediate:
         return waiting
     return sqlalchemy.insert(outbox).inline().values(values).add_cte(waiting.cte("delayed"))
+
+
+def _anonymous_parameters(table: sqlalchemy.Table, row: InsertRow) -> dict[str, Any]:
+    """Bind a delayed row. SQLAlchemy 2.0.30 would give a CTE's parameters the same names as the outer INSERT's."""
+    from sqlalchemy import literal
+
+    values = zip(_DELAYED_COLUMNS, row, strict=True)
+    return {column: literal(value, table.c[column].type) for column, value in values}

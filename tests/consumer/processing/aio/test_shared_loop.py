@@ -144,7 +144,7 @@ def test_timeout_and_leftovers_do_not_affect_other_handlers(
     assert started.wait(30)
     with pytest.raises(HandlerTimeout):
         call(spin, timeout_seconds=0.02)
-    with pytest.raises(HandlerMisuse, match="left 1 of its tasks"):
+    with pytest.raises(HandlerMisuse, match=r"left [12] of its tasks"):  # psycopg 3.2.3 waits in a task of its own
         call(leave_statement)
     proceed.set()
     other.result()
