@@ -204,6 +204,28 @@ def test_first_start_before_the_relay_has_repaired_redis(services, has_new_event
     await_effects(services, old)
 
 
+@pytest.mark.parametrize("is_recreated_by_a_worker", [False, True])
+def test_first_start_after_a_repair_that_republished_nothing(services, is_recreated_by_a_worker):
+    old, other = publish_and_trim(services)
+    services.stop(other)
+    services.flush()
+    redis = services.outbox.redis
+    key = services.outbox.key()
+    if is_recreated_by_a_worker:
+        redis.xgroup_create(key, "other", "0", mkstream=True)
+    services.run_relay_until(lambda: redis.hexists(f"{key}:relay", "batch"))
+    assert not services.outbox.length()
+    old += services.outbox.write(2)
+    drain(services.relay)
+    worker = services.start(late())
+    run_rounds(services)
+    assert services.database.effects() == []
+    await_refusal(services)
+    services.stop(worker)
+    services.start(late("earliest"))
+    await_effects(services, old)
+
+
 def test_entries_that_arrive_between_two_polls_do_not_run(services, monkeypatch):
     old, other = publish_and_trim(services)
     services.stop(other)
