@@ -137,7 +137,8 @@ class CatchUp:
                 marker = self._epochs.marker(batch)
                 part = self._epochs.part(share, expected, marker, wire(rows, marker.label))
                 delay_seconds = max(0.0, share.age_seconds) + clock.monotonic() - listed_at
-                reply = self._publish(replace(part, delay_ms=int(delay_seconds * 1000)))
+                delay_ms = max(1, int(delay_seconds * 1000))  # 0 would make the stream look complete to a new consumer
+                reply = self._publish(replace(part, delay_ms=delay_ms))
                 if isinstance(reply, TransportError):
                     self._record_failure(name, reply)
                     if isinstance(reply, TooLarge):

@@ -3,16 +3,15 @@
 -- KEYS     see marker.lua, which is prepended
 --
 -- Returns 'empty'     it has never had an entry, or Redis has lost it
---         'complete'  no entry was removed, the marker began with the first, and that belongs to batch 1 or was
---                     published when it was sealed. A relay does that only if the outbox has no earlier batch of the
---                     stream. After a loss, it publishes entries that are in LATE, or a marker without entries
+--         'complete'  no entry was removed, and the first belongs to batch 1 or was published when it was sealed. A
+--                     relay does that only if the outbox has no earlier batch of the stream; whatever it publishes
+--                     after a loss is in LATE, or is preceded by a trimmed entry (see publish.lua)
 --         'unknown'   only the outbox can tell
 
-local _, stream, since = read_marker()
+local stream = read_stream()
 if not stream or stream['entries-added'] == 0 then return 'empty' end
 if stream['entries-added'] ~= stream['length'] then return 'unknown' end
 local first = stream['recorded-first-entry-id']
-if since and since ~= first then return 'unknown' end
 local late = call('XRANGE', LATE, first, '+', 'COUNT', 1)[1]  -- earlier ranges belong to a stream that was deleted
 if not late or earlier(first, to_table(late[2])['first']) then return 'complete' end
 local last_of_range = call('XRANGE', KEYS[1], late[1], late[1])[1]

@@ -45,7 +45,9 @@ for _, run in ipairs(cmsgpack.unpack(ARGV[4])) do
   end
   entries = entries + #columns[1]
 end
-if not last then  -- empty batch: create an empty stream, because a marker is invalid without one
+-- After a loss that left nothing to republish, add a trimmed entry. A marker is invalid without a stream, and a stream
+-- that a worker has recreated must not look complete (see history.lua).
+if added + entries == 0 then
   last, added = call('XADD', KEYS[1], 'MAXLEN', '0', '*', 'lost', ''), 1
 end
 -- Only a replay appends, and its settings may differ from the relay's.

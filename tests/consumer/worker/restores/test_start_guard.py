@@ -204,8 +204,10 @@ def test_first_start_before_the_relay_has_repaired_redis(services, has_new_event
     await_effects(services, old)
 
 
-@pytest.mark.parametrize("is_recreated_by_a_worker", [False, True])
-def test_first_start_after_a_repair_that_republished_nothing(services, is_recreated_by_a_worker):
+@pytest.mark.parametrize(
+    ("is_recreated_by_a_worker", "loses_its_marker"), [(False, False), (True, False), (True, True)]
+)
+def test_first_start_after_a_repair_that_republished_nothing(services, is_recreated_by_a_worker, loses_its_marker):
     old, other = publish_and_trim(services)
     services.stop(other)
     services.flush()
@@ -217,6 +219,25 @@ def test_first_start_after_a_repair_that_republished_nothing(services, is_recrea
     assert not services.outbox.length()
     old += services.outbox.write(2)
     drain(services.relay)
+    if loses_its_marker:
+        redis.delete(f"{key}:relay")
+    worker = services.start(late())
+    run_rounds(services)
+    assert services.database.effects() == []
+    await_refusal(services)
+    services.stop(worker)
+    services.start(late("earliest"))
+    await_effects(services, old)
+
+
+def test_first_start_after_a_repair_while_the_database_clock_is_behind(services):
+    old, other = publish_and_trim(services)
+    services.stop(other)
+    old += services.outbox.write(2)
+    drain(services.relay)
+    services.outbox.db.execute("UPDATE public.outbox_batch SET sealed_at = now() + interval '1 minute'")
+    services.flush()
+    services.run_relay_until(services.outbox.length)
     worker = services.start(late())
     run_rounds(services)
     assert services.database.effects() == []
