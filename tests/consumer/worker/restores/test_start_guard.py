@@ -235,7 +235,9 @@ def test_first_start_after_a_repair_while_the_database_clock_is_behind(services)
     services.stop(other)
     old += services.outbox.write(2)
     drain(services.relay)
-    services.outbox.db.execute("UPDATE public.outbox_batch SET sealed_at = now() + interval '1 minute'")
+    services.outbox.db.execute(
+        "UPDATE public.outbox_batch SET sealed_by = pg_current_xact_id(), sealed_at = now() + interval '1 minute'"
+    )
     services.flush()
     services.run_relay_until(services.outbox.length)
     worker = services.start(late())
