@@ -271,6 +271,21 @@ def test_retry_applies_if_the_repair_comes_first(failover, order, first_type):
 
 
 @pytest.mark.long
+@pytest.mark.parametrize("order", [Order.LATEST, ACROSS_TYPES])
+def test_committed_state_that_is_sent_again_after_the_repair_undoes_the_lost_event(failover, order):
+    worker, first = begin(failover, order)
+    lost = failover.publish(order, 2)
+    failover.run(worker)
+    failover.fail_over()
+    loop_clock.advance(10)
+    failover.run(worker)
+    failover.repair()
+    again = failover.publish(order, 1)
+    failover.run(worker)
+    assert failover.effects() == [*first, *lost, *again]
+
+
+@pytest.mark.long
 def test_older_retry_stays_stale_after_the_repair(failover):
     worker, (first, _, third), lost = lose_before_a_retry(failover, Order.LATEST, [2, 3], 4)
     failover.repair()
