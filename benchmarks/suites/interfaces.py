@@ -245,8 +245,9 @@ def _dev(site: Site) -> Cost:
     with site.db.transaction():
         record(site.db, event)
     applied = "SELECT count(*) FROM processed_messages WHERE consumer = 'billing' AND event_id = %s"
+    environment = site.environment | {"CONSUMER_DEAD_LETTER_LIMIT": "0"}  # the site's dead letters are all recent
     started = time.perf_counter()
-    with running(f"{sys.executable} -m {_fill(site, _DEV)}", site.environment) as pid:
+    with running(f"{sys.executable} -m {_fill(site, _DEV)}", environment) as pid:
         while not value(site.db, applied, (event.id,)):
             if time.perf_counter() - started > _START_TIMEOUT_SECONDS:
                 raise Unavailable("outbox dev applied no event")
