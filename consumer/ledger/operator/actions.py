@@ -42,6 +42,24 @@ PASSES_DEAD_LETTER: LiteralString = """EXISTS (
             SELECT version FROM {entity_versions} v
             WHERE v.consumer = own.consumer AND v.topic = own.topic AND v.type = '' AND v.key = own.key), 0)
 )"""
+#: Whether the row ``own`` would skip a version whose event is waiting. No index has all rows of a key, so this uses
+#: message_failures_gap, which decides for all but the key's lowest parked event, then message_failures_key, and then
+#: consumer_key_backlog. IS NOT DISTINCT FROM keeps the planner from the indexes that have all the consumer's rows.
+PASSES_WAITING_EVENT: LiteralString = """(coalesce(own.version > (
+    SELECT min(version) FROM {message_failures} earlier
+    WHERE earlier.reason = 'gap' AND (earlier.consumer, earlier.topic, earlier.key) = (own.consumer, own.topic, own.key)
+), false) OR EXISTS (
+    SELECT FROM {message_failures} earlier
+    WHERE hashtextextended(earlier.key, 0) = hashtextextended(own.key, 0) AND earlier.reason <> 'key_blocked'
+        AND (earlier.consumer, earlier.topic, earlier.key) IS NOT DISTINCT FROM (own.consumer, own.topic, own.key)
+        AND earlier.version < own.version
+) OR EXISTS (
+    SELECT FROM {consumer_key_backlog} backlog
+    WHERE (backlog.consumer, backlog.topic, backlog.key) = (own.consumer, own.topic, own.key)
+        AND own.version > (
+            SELECT version FROM {message_failures} earlier
+            WHERE earlier.consumer = backlog.consumer AND earlier.event_id = backlog.event_id)
+))"""
 _UUID = re.compile(r"[0-9a-f]{8}-[0-9a-f]{4}-[0-9a-f]{4}-[0-9a-f]{4}-[0-9a-f]{12}")
 _SKIP_LOCKED = " FOR UPDATE SKIP LOCKED"
 #: The longest that a cancellation waits for another, and that it may be idle while workers wait for it.
@@ -150,8 +168,7 @@ class OperatorActions(ConsumerQueries):
         """Move dead letters to message_failures, due now. The caller must have locked them and their ledger rows.
 
         Args:
-            past_gap: Numbers that may skip a version gap, unless an earlier version is itself waiting. Checking this
-                reads message_failures.
+            past_gap: Numbers that may skip a version gap, unless an earlier version is itself waiting.
             forced: Numbers that `Order.LATEST` applies although their versions were reused.
 
         Returns:
@@ -164,11 +181,9 @@ class OperatorActions(ConsumerQueries):
                     error_class, error, causes, traceback, first_failed_at, last_failed_at, priority)
                 SELECT consumer, stream, stream_id, {TOPIC}, event_id, type, key, version, fields, 'failed',
                        CASE WHEN reason = 'version_reused' THEN id = ANY (%(forced)s::bigint[])
-                       ELSE id = ANY (%(past_gap)s::bigint[]) AND NOT EXISTS (
-                           SELECT FROM {{message_failures}} w WHERE w.consumer = d.consumer AND w.topic = d.topic
-                           AND w.key = d.key AND w.version < d.version) END,
+                       ELSE id = ANY (%(past_gap)s::bigint[]) AND NOT {PASSES_WAITING_EVENT} END,
                        error_class, error, causes, traceback, first_failed_at, created_at, {_PRIORITY}
-                FROM {{dead_letters}} d WHERE id = ANY (%(numbers)s::bigint[])
+                FROM {{dead_letters}} own WHERE id = ANY (%(numbers)s::bigint[])
                 ORDER BY array_position(%(numbers)s::bigint[], id)
                 ON CONFLICT (consumer, event_id) DO NOTHING RETURNING event_id
             ), marked AS (

@@ -20,7 +20,7 @@ from datetime import datetime
 from typing import LiteralString, NamedTuple
 
 from consumer.ledger.dead_letters import GIVEN_UP
-from consumer.ledger.operator.actions import PASSES_DEAD_LETTER
+from consumer.ledger.operator.actions import PASSES_DEAD_LETTER, PASSES_WAITING_EVENT
 from consumer.ledger.operator.selection import IS_BLOCKED
 from consumer.ledger.statements import Connection, ConsumerQueries
 
@@ -82,9 +82,8 @@ class WaitingActions(ConsumerQueries):
         """
         statement = f"""
             UPDATE {{message_failures}} own SET past_gap = true, lease = NULL, next_attempt_at = clock_timestamp()
-            WHERE id = ANY (%s::bigint[]) AND reason = 'gap' AND NOT {PASSES_DEAD_LETTER} AND NOT EXISTS (
-                SELECT FROM {{message_failures}} w
-                WHERE w.consumer = own.consumer AND w.topic = own.topic AND w.key = own.key AND w.version < own.version)
+            WHERE id = ANY (%s::bigint[]) AND reason = 'gap'
+                AND NOT {PASSES_DEAD_LETTER} AND NOT {PASSES_WAITING_EVENT}
             RETURNING id
         """
         return {number for (number,) in self._run(connection, statement, (list(numbers),))}

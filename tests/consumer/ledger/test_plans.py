@@ -16,7 +16,7 @@ import pytest
 import sqlalchemy
 from msgspec.structs import replace
 
-from consumer.ledger import Connection, DeadLetter, Entity, LeasedRetry, Ledger, ScheduledRetry
+from consumer.ledger import Connection, DeadLetter, Entity, LeasedRetry, Ledger, Operations, ScheduledRetry
 from consumer.ledger.admission import UNIQUE
 from consumer.ledger.origins import Origin
 from consumer.ledger.polls import Polls
@@ -193,6 +193,43 @@ def test_no_statement_scans_the_consumers_rows(connect: Callable[[], Connection]
                 if reads > max_reads:
                     scans[name, plans, number] = reads
     assert not scans, "\n".join(f"{each}: {reads}" for each, reads in sorted(scans.items()))
+
+
+@pytest.mark.parametrize("numbers", [(1, 2, 3), (8, 400, ROWS)], ids=["several keys", "hot key"])
+@pytest.mark.parametrize("action", ["skip_gap", "requeue"])
+def test_passing_a_gap_reads_few_rows(connect, action, numbers):
+    """An operator's action runs the statement for each page, so a scan would make its time quadratic."""
+    connection = connect()
+    disable_autovacuum(connection)
+    fill(connection, CONSUMER, ROWS, [SEQUENCE])
+    give_keys = "UPDATE dead_letters SET event_id = gen_random_uuid(), topic = %s, key = id, version = 9000"
+    connection.execute(give_keys, [TOPIC])
+    connection.execute(f"ANALYZE {', '.join(TABLES)}")
+    operations = Operations(CONSUMER)
+    parked = "SELECT array_agg(id) FROM message_failures WHERE event_id = ANY (%s)"
+    [(waiting,)] = connection.execute(parked, [[stored_id("gap", number) for number in numbers]])
+    calls = {
+        "skip_gap": lambda: operations.waiting_actions.skip_gap(connection, waiting),
+        "requeue": lambda: operations.actions.requeue(connection, numbers, numbers),
+    }
+    assert count_reads(connection, calls[action]) <= MAX_READS
+
+
+@pytest.mark.parametrize(
+    ("reason", "is_released"), [("failed", False), ("gap", False), ("key_blocked", False), (None, True)]
+)
+def test_passing_a_gap_finds_a_lower_version_that_waits_for_any_reason(connect, reason, is_released):
+    connection = connect()
+    fill(connection, CONSUMER, 1, [SEQUENCE])
+    connection.execute("DELETE FROM message_failures WHERE reason IS DISTINCT FROM %s", [reason])
+    later = """
+        INSERT INTO message_failures (
+            consumer, stream, stream_id, topic, event_id, type, key, version, fields, reason,
+            next_attempt_at, give_up_at)
+        VALUES (%s, 's', '2-0', %s, gen_random_uuid(), 'saved', '1', 9, '{}', 'gap', now(), now()) RETURNING id
+    """
+    [(number,)] = connection.execute(later, [CONSUMER, TOPIC])
+    assert bool(Operations(CONSUMER).waiting_actions.skip_gap(connection, [number])) is is_released
 
 
 @pytest.mark.parametrize("has_statistics", [False, True])
