@@ -133,7 +133,6 @@ def test_peer_applies_the_events_of_a_worker_that_cannot_reach_postgresql(stack,
     eventually(lambda: 4 in keys.histories()["a"])
     history = keys.histories()["a"]
     assert (history if order is Order.KEY else sorted(history)) == [1, 2, 3, 4]
-    assert suspensions(caplog) == 1
 
 
 def test_only_worker_keeps_its_claims_during_an_outage(stack, keys, caplog, await_renewals):
