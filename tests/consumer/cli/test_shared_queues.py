@@ -17,6 +17,7 @@ from outbox.diagnostics import monitoring
 from outbox.embedded import ValkeyServer
 from outbox.transport import ListTransport
 from outbox.transport.redis import acl
+from tests.support import loop_clock
 from tests.support.dashboard import client, log_in
 from tests.support.job_commands import mailer
 from tests.support.shared_topics import OUTBOXES, SharedTopics
@@ -51,6 +52,7 @@ def test_each_outbox_reports_its_own_queues_and_failures(shared: SharedTopics) -
 
     shared.run(lambda: (status(shared, dead), status(shared, waiting)) == ("failed", "waiting"))
     assert summary()[0] == [("mail", "mailer", 0, 0, 1)]
+    loop_clock.advance(20)  # to the worker's next report; each summary on the way there would be slow
     shared.run(lambda: summary()[1] == [("mail", "mailer", 0, 1, 0)])
     assert [row[:3] for row in summary()[2]] == [("sms", None, 1)]
 
