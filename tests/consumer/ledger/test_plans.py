@@ -195,16 +195,20 @@ def test_no_statement_scans_the_consumers_rows(connect: Callable[[], Connection]
     assert not scans, "\n".join(f"{each}: {reads}" for each, reads in sorted(scans.items()))
 
 
-@pytest.mark.parametrize("numbers", [(1, 2, 3), (8, 400, ROWS)], ids=["several keys", "hot key"])
+@pytest.mark.parametrize("numbers", [(1, 2, 3), (ROWS - 12, ROWS - 8, ROWS - 4)], ids=["several keys", "hot key"])
 @pytest.mark.parametrize("action", ["skip_gap", "requeue"])
 def test_passing_a_gap_reads_few_rows(connect, action, numbers):
     """An operator's action runs the statement for each page, so a scan would make its time quadratic."""
     connection = connect()
     disable_autovacuum(connection)
     fill(connection, CONSUMER, ROWS, [SEQUENCE])
+    connection.execute("DELETE FROM message_failures WHERE key = 'hot' AND reason <> 'gap'")
+    connection.execute(
+        "UPDATE message_failures SET version = %s - version WHERE key = 'hot'", [2 * ROWS]
+    )  # lowest last
     give_keys = "UPDATE dead_letters SET event_id = gen_random_uuid(), topic = %s, key = id, version = 9000"
     connection.execute(give_keys, [TOPIC])
-    connection.execute(f"ANALYZE {', '.join(TABLES)}")
+    connection.execute(f"VACUUM ANALYZE {', '.join(TABLES)}")
     operations = Operations(CONSUMER)
     parked = "SELECT array_agg(id) FROM message_failures WHERE event_id = ANY (%s)"
     [(waiting,)] = connection.execute(parked, [[stored_id("gap", number) for number in numbers]])
@@ -222,6 +226,8 @@ def test_passing_a_gap_finds_a_lower_version_that_waits_for_any_reason(connect, 
     connection = connect()
     fill(connection, CONSUMER, 1, [SEQUENCE])
     connection.execute("DELETE FROM message_failures WHERE reason IS DISTINCT FROM %s", [reason])
+    if reason != "key_blocked":
+        connection.execute("DELETE FROM consumer_key_backlog")  # only Order.KEY writes it
     later = """
         INSERT INTO message_failures (
             consumer, stream, stream_id, topic, event_id, type, key, version, fields, reason,
