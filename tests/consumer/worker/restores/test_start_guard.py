@@ -54,6 +54,17 @@ def await_effects(services: Services, ids):
     assert services.database.effects() == sorted(ids)
 
 
+def check_waits_for_start(services: Services, ids):
+    """A new consumer applies nothing until it has a start, and then everything."""
+    worker = services.start(late())
+    run_rounds(services)
+    assert services.database.effects() == []
+    await_refusal(services)
+    services.stop(worker)
+    services.start(late("earliest"))
+    await_effects(services, ids)
+
+
 def gap_findings(services: Services, consumer):
     outbox = services.outbox
     settings = ConsumerSettings(
@@ -221,13 +232,7 @@ def test_first_start_after_a_repair_that_republished_nothing(services, is_recrea
     drain(services.relay)
     if loses_its_marker:
         redis.delete(f"{key}:relay")
-    worker = services.start(late())
-    run_rounds(services)
-    assert services.database.effects() == []
-    await_refusal(services)
-    services.stop(worker)
-    services.start(late("earliest"))
-    await_effects(services, old)
+    check_waits_for_start(services, old)
 
 
 def test_first_start_after_a_repair_while_the_database_clock_is_behind(services):
@@ -240,13 +245,7 @@ def test_first_start_after_a_repair_while_the_database_clock_is_behind(services)
     )
     services.flush()
     services.run_relay_until(services.outbox.length)
-    worker = services.start(late())
-    run_rounds(services)
-    assert services.database.effects() == []
-    await_refusal(services)
-    services.stop(worker)
-    services.start(late("earliest"))
-    await_effects(services, old)
+    check_waits_for_start(services, old)
 
 
 def test_entries_that_arrive_between_two_polls_do_not_run(services, monkeypatch):
