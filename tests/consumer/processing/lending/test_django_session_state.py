@@ -8,6 +8,7 @@ from django.db import DatabaseError, connection, connections, transaction
 from django.db.backends.signals import connection_created
 
 from consumer import Consumer
+from consumer.processing.lending.session_state import watch_thread
 from consumer.processing.lending.transactions import WorkerTransactions
 from consumer.processing.sql.text import parse
 from tests.consumer.processing.application import Application, run
@@ -61,6 +62,7 @@ SET_NOTHING = [
 def site(bank, django_database_url):
     bank.connection.execute(FUNCTIONS)
     connection.close()
+    watch_thread().close_connections()  # an earlier test in this thread may have left a connection marked for closing
     return bank
 
 
