@@ -208,7 +208,7 @@ class Versions(ConsumerQueries):
         )
 
     def revoked(self, connection: Connection, entities: Collection[Entity]) -> dict[Entity, StoredVersion | None]:
-        """Return each entity's last applied event, if its version has been revoked. Uses the primary key."""
+        """Return each entity's last applied event, if its version was revoked or reset. Uses the primary key."""
         statement = """
             SELECT stored.*
             FROM unnest((SELECT %(topics)s::text[]), (SELECT %(types)s::text[]), (SELECT %(keys)s::text[]))
@@ -218,7 +218,7 @@ class Versions(ConsumerQueries):
                         (date_part('epoch', recorded_at) * 1e6)::bigint
                     FROM {entity_versions}
                     WHERE consumer = %(consumer)s AND topic = batch.topic AND type = batch.type AND key = batch.key
-                        AND version IS NULL AND event_version IS NOT NULL LIMIT 1
+                        AND event_version IS NOT NULL AND (version IS NULL OR version < event_version) LIMIT 1
                 ) AS stored
         """
         rows = self._run_for_keys(connection, statement, self._batch_parameters(entities), len(entities))

@@ -51,9 +51,8 @@ class LostVersion:
     def needs_repair(self) -> bool:
         if self.suppressed:
             return True
-        # A revoked version stays so unless an event waits, because the producer may send the committed state again.
-        if self.stored is None:
-            return self.lowest_unapplied is not None
+        if self.stored is None:  # a worker has revoked it
+            return self.correct is not None
         return self.stored > (self.applied or 0)
 
 

@@ -55,9 +55,12 @@ class VersionRules:
         if entity.is_sequence:
             [item] = items  # `on_batch` does not support it
             return {item: self._admit_next(raw, item, entity, stored[entity])}
-        overtaken = self._overtaken_by_lost_events(raw, items, stored)  # before another type supplies a version
+        lost = self._lost_events(raw, items, stored)
+        overtaken = _overtaken_by_lost_events(items, stored, lost)  # before another type supplies a version
         if entity.is_shared:
             self._include_sharing_types(raw, stored)
+        for undone in _lost_events_undone(items, stored, lost):
+            stored[undone] = None
         rest = [item for item in items if item not in overtaken]
         return dict.fromkeys(overtaken, STALE) | self._admit_latest(raw, rest, stored)
 
@@ -84,25 +87,19 @@ class VersionRules:
             outcomes |= self._examine(raw, [item for item in rest if item.entity in doubtful], lock_seconds)
         return outcomes
 
-    def _overtaken_by_lost_events(
+    def _lost_events(
         self, raw: Connection, items: Sequence[Item], stored: Mapping[Entity, StoredVersion | None]
-    ) -> set[Item]:
-        """Return the items that may precede an applied event whose version was revoked, because it had been lost.
-
-        The version that was applied before that event is unknown, and may be higher than theirs. If one of them has
-        the newest committed version after all, ``consumer reconcile --repair`` applies it.
-        """
-        unknown = {item.entity for item in items if item.entity and stored[item.entity] is None}
-        if not unknown:
-            return set()
-        revoked = self._ledger.versions.revoked(raw, unknown)
-        overtaken = set()
+    ) -> Mapping[Entity, StoredVersion | None]:
+        """Return each entity's last applied event, if it was lost. The stored version then names no event."""
+        unknown = set()
         for item in items:
             assert item.entity is not None
-            lost = revoked.get(item.entity)
-            if lost and item.version < lost.version and item.origin.may_precede(lost.origin):
-                overtaken.add(item)
-        return overtaken
+            current = stored[item.entity]
+            if current is None or not current.origin.event_id:
+                unknown.add(item.entity)
+        if not unknown:
+            return {}
+        return self._ledger.versions.revoked(raw, unknown)
 
     def _admit_latest(
         self, raw: Connection, items: Sequence[Item], stored: Mapping[Entity, StoredVersion | None]
@@ -222,6 +219,41 @@ class VersionRules:
             return park(item, "gap", self._gap_seconds)
         error = f"timed out waiting for version {awaited} (CONSUMER_GAP_SECONDS). {MISSING_VERSION_CAUSES}"
         return park_or_dead_letter(item, "gap", self._gap_seconds, error)
+
+
+def _overtaken_by_lost_events(
+    items: Sequence[Item], stored: Mapping[Entity, StoredVersion | None], lost: Mapping[Entity, StoredVersion | None]
+) -> set[Item]:
+    """Return the items that may precede a lost event, while the version that was applied before it is unknown.
+
+    That version may be higher than theirs. If one of them has the newest committed version after all,
+    ``consumer reconcile --repair`` applies it.
+    """
+    overtaken = set()
+    for item in items:
+        assert item.entity is not None
+        last = lost.get(item.entity)
+        if last is None or stored[item.entity] is not None:
+            continue
+        if item.version < last.version and item.origin.may_precede(last.origin):
+            overtaken.add(item)
+    return overtaken
+
+
+def _lost_events_undone(
+    items: Sequence[Item], stored: Mapping[Entity, StoredVersion | None], lost: Mapping[Entity, StoredVersion | None]
+) -> set[Entity]:
+    """Return the entities whose committed version is sent again after a lost event has overwritten its effect."""
+    undone = set()
+    for item in items:
+        assert item.entity is not None
+        last = lost.get(item.entity)
+        current = stored[item.entity]
+        if last is None or current is None:
+            continue
+        if item.version == current.version < last.version and not item.origin.may_precede(last.origin):
+            undone.add(item.entity)
+    return undone
 
 
 def _dead_letter_reuse(item: Item, current: StoredVersion, condition: str) -> Outcome:

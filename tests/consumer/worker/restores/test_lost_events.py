@@ -270,19 +270,63 @@ def test_retry_applies_if_the_repair_comes_first(failover, order, first_type):
     assert failover.effects() == [first, *lost, second]
 
 
-@pytest.mark.long
-@pytest.mark.parametrize("order", [Order.LATEST, ACROSS_TYPES])
-def test_committed_state_that_is_sent_again_after_the_repair_undoes_the_lost_event(failover, order):
-    worker, first = begin(failover, order)
-    lost = failover.publish(order, 2)
+def lose_applied_version(failover, order, lost_type, steps):
+    """Apply versions 1 and 3, lose version 4, and take the `steps` that find it. Return the worker and the IDs."""
+    worker, applied = begin(failover, order)
+    applied += failover.publish(order, 3)
     failover.run(worker)
+    failover.back_up()
+    applied += failover.publish(lost_type, 4)
+    failover.run(worker)
+    if "worker" not in steps:
+        failover.outbox.redis.xtrim(failover.outbox.key(), 0, approximate=False)
     failover.fail_over()
-    loop_clock.advance(10)
+    for step in steps:
+        if step == "repair":
+            failover.repair()
+        else:
+            loop_clock.advance(10)
+            failover.run(worker)
+    return worker, applied
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("steps", [["worker"], ["repair"], ["worker", "repair"], ["repair", "worker"]], ids="-".join)
+@pytest.mark.parametrize(("order", "lost_type"), [(Order.LATEST, Order.LATEST), (ACROSS_TYPES, SHARING_TYPE)])
+def test_committed_state_that_is_sent_again_undoes_the_lost_event_once(failover, order, lost_type, steps):
+    worker, applied = lose_applied_version(failover, order, lost_type, steps)
+    for _ in range(2):
+        applied += failover.publish(order, 3)
+        failover.run(worker)
+    assert failover.effects() == applied[:-1]
+    assert "version_reused" not in dict(failover.letters()).values()
+
+
+@pytest.mark.long
+def test_committed_state_that_is_sent_again_does_not_overwrite_a_newer_one(failover):
+    worker, _ = lose_applied_version(failover, Order.LATEST, Order.LATEST, ["repair"])
+    _, newer = failover.publish(Order.LATEST, 3, 4)
     failover.run(worker)
-    failover.repair()
-    again = failover.publish(order, 1)
+    assert failover.effects()[-1] == newer
+    assert failover.letters() == []
+
+
+@pytest.mark.long
+def test_replay_of_the_committed_event_stays_stale_after_its_ledger_row_has_expired(failover):
+    worker, applied = lose_applied_version(failover, Order.LATEST, Order.LATEST, ["repair"])
+    failover.own.db.execute("DELETE FROM processed_messages")
+    assert failover.outbox.start("outbox", "replay", "--topic", TOPIC, "--yes").wait() == 0
     failover.run(worker)
-    assert failover.effects() == [*first, *lost, *again]
+    assert failover.effects() == applied
+
+
+@pytest.mark.long
+def test_outdated_version_is_refused_after_the_repair(failover):
+    worker, applied = lose_applied_version(failover, Order.LATEST, Order.LATEST, ["worker", "repair"])
+    [outdated] = failover.publish(Order.LATEST, 2)
+    failover.run(worker)
+    assert failover.effects() == applied
+    assert (outdated, "version_reused") in failover.letters()
 
 
 @pytest.mark.long
