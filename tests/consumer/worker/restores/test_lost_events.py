@@ -312,6 +312,19 @@ def test_committed_state_that_is_sent_again_does_not_overwrite_a_newer_one(failo
 
 
 @pytest.mark.long
+def test_committed_state_that_was_sent_before_the_repair_applies_when_it_is_requeued(failover):
+    worker, applied = lose_applied_version(failover, Order.LATEST, Order.LATEST, [])
+    [again] = failover.publish(Order.LATEST, 3, payload={"state": "committed"})
+    failover.run(worker)
+    failover.repair()
+    assert failover.letters() == [(again, "version_reused")]
+    queries = Operations("ledger")
+    list(dead_letters.requeue(failover.own.db, queries, dead_letters.choose(failover.own.db, queries, Selection())))
+    retry(failover, worker)
+    assert failover.effects() == [*applied, again]
+
+
+@pytest.mark.long
 def test_replay_of_the_committed_event_stays_stale_after_its_ledger_row_has_expired(failover):
     worker, applied = lose_applied_version(failover, Order.LATEST, Order.LATEST, ["repair"])
     failover.own.db.execute("DELETE FROM processed_messages")
