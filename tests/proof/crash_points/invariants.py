@@ -6,7 +6,7 @@ from collections import Counter
 from typing import Any
 
 from tests.proof.crash_points.handlers import ATTEMPTS, TOPIC
-from tests.proof.crash_points.world import World
+from tests.proof.crash_points.world import RETENTION_SECONDS, World
 from tests.support.relay_harness import version_order
 
 
@@ -19,10 +19,11 @@ def unsettled(world: World) -> list[str]:
     if waiting := world.one("SELECT count(*) FROM public.message_failures"):
         found.append(f"{waiting} events are in message_failures")
     # No relay answers a new consumer's question about a topic that never had events, as in the job scenarios.
-    if gaps := world.one(
-        "SELECT count(*) FROM public.consumer_gaps WHERE state <> 'skipped' OR stream IN (SELECT topic FROM outbox)"
-    ):
-        found.append(f"{gaps} gaps are open")
+    gaps = world.db.execute("""
+        SELECT stream, state, cause, after, through, events FROM public.consumer_gaps
+        WHERE state <> 'skipped' OR stream IN (SELECT topic FROM outbox)
+    """)
+    found += [f"a gap is open: {gap}" for gap in gaps]
     if jobs := world.redis.zcard(f"{world.queue}:batches"):
         found.append(f"{jobs} jobs are outstanding")
     return found
@@ -35,9 +36,10 @@ def violations(world: World, complete_stream: bool = True) -> list[str]:
         complete_stream: Require every event to be in the stream exactly once.
     """
     found = unsettled(world)
-    rows = world.db.execute("""
-        SELECT event_id::text, key, version, fails, paid_at > now() - interval '1 hour' FROM public.payments
-    """).fetchall()
+    payments = """
+        SELECT event_id::text, key, version, fails, paid_at > now() - %s * interval '1 second' FROM public.payments
+    """
+    rows = world.db.execute(payments, (RETENTION_SECONDS,)).fetchall()
     fixed = world.one("SELECT count(*) FROM public.fixed")
     paid = Counter(row[:3] for row in rows)
     recent = Counter(row[:3] for row in rows if row[4])

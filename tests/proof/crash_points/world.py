@@ -38,8 +38,9 @@ from tests.support.wal import crash, wal_writer_suspended
 
 #: An interval in seconds that never elapses during a run, which keeps the exchanges repeatable.
 _NEVER = 60.0
-#: Retention in seconds: longer than a run, and shorter than the shift of `World.age`.
 _HOUR = 3600
+#: Longer than a run on a busy machine, because its snapshots age meanwhile, and shorter than the shift of `World.age`.
+RETENTION_SECONDS = 12 * _HOUR
 
 
 class World:
@@ -229,8 +230,8 @@ class World:
             "backoff_max_seconds": 0.01,
             "partition_rows": 1000,
             "partitions_ahead": 1,
-            "retention_seconds": _HOUR,
-            "stream_keep_seconds": _HOUR,
+            "retention_seconds": RETENTION_SECONDS,
+            "stream_keep_seconds": RETENTION_SECONDS,
         }
         _RelayUntilIdle(RelaySettings(**(settings | self.urls | options))).run()
 
