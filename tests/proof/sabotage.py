@@ -86,7 +86,7 @@ SABOTAGES = {
     "skips-checkpoint-check": Sabotage(
         "the consumer's checkpoint check", BrokenConsumer, [RESTORED_STOPPED], _LOST, ["backfill"]
     ),
-    "ignores-lease": Sabotage("the publisher lease", BrokenRelay, [RELAY_ON_COPY], "phantoms: "),
+    "ignores-lease": Sabotage("the publisher lease", BrokenRelay, [RELAY_ON_COPY], "a relay on a copy is refused"),
     "forgets-duplicates": Sabotage("duplicate detection", BrokenConsumer, _LOSSES, "repeated: "),
     "forgets-versions": Sabotage("version tracking", BrokenConsumer, _PAUSES, "outdated: "),
     "reads-then-writes": Sabotage("the handler's atomic update", BrokenConsumer, _PAUSES, "consumer balances"),
