@@ -52,6 +52,13 @@ ACROSS_TYPES = SimpleNamespace(name="ACROSS_TYPES")
 app.on(ACROSS_TYPES.name, order=Order.LATEST, across_types=True)(refuse)
 SHARING_TYPE = SimpleNamespace(name="SHARING_TYPE")
 app.on(SHARING_TYPE.name, order=Order.LATEST, across_types=True)(refuse)
+BATCHED = SimpleNamespace(name="BATCHED")
+
+
+@app.on_batch(BATCHED.name, order=Order.LATEST, across_types=False)
+def note_batch(events, session):
+    for event in events:
+        note(event, session)
 
 
 class Failover:
@@ -303,12 +310,23 @@ def test_committed_state_that_is_sent_again_undoes_the_lost_event_once(failover,
 
 
 @pytest.mark.long
-def test_committed_state_that_is_sent_again_does_not_overwrite_a_newer_one(failover):
-    worker, _ = lose_applied_version(failover, Order.LATEST, Order.LATEST, ["repair"])
-    _, newer = failover.publish(Order.LATEST, 3, 4)
+@pytest.mark.parametrize(("versions", "newest"), [([3, 3], 0), ([3, 4], 1)])
+def test_batch_with_the_committed_state_applies_its_newest_event_once(failover, versions, newest):
+    worker, applied = lose_applied_version(failover, BATCHED, BATCHED, ["repair"])
+    sent = failover.publish(BATCHED, *versions)
     failover.run(worker)
-    assert failover.effects()[-1] == newer
-    assert failover.letters() == []
+    assert failover.effects() == [*applied, sent[newest]]
+
+
+@pytest.mark.long
+def test_state_that_has_replaced_the_lost_event_is_not_applied_again(failover):
+    worker, applied = lose_applied_version(failover, ACROSS_TYPES, SHARING_TYPE, ["worker"])
+    # A worker without across_types advances only the type's row.
+    advance = "UPDATE entity_versions SET version = 5, event_version = 5 WHERE type = %s"
+    failover.own.db.execute(advance, (ACROSS_TYPES.name,))
+    failover.publish(ACROSS_TYPES, 5)
+    failover.run(worker)
+    assert failover.effects() == applied
 
 
 @pytest.mark.long
