@@ -25,6 +25,7 @@ from tests.support.bouncer import Bouncer
 from tests.support.cached_postgres import CachedPostgres
 from tests.support.children import reap_zombies
 from tests.support.migrated_databases import BranchTemplates
+from tests.support.repeats import mark_repeat
 from tests.support.shards import Shards
 from tests.support.shared_database import SharedDatabases
 from tests.support.versions import MATRIX_POSTGRES, MATRIX_REDIS
@@ -317,6 +318,7 @@ def pytest_itemcollected(item: pytest.Item) -> None:
         item.add_marker(pytest.mark.other_backend)
     if item.get_closest_marker("extended"):
         item.add_marker(pytest.mark.long)
+    mark_repeat(item)
     if item.get_closest_marker("long") and not item.get_closest_marker("timeout"):
         item.add_marker(pytest.mark.timeout(_LONG_TIMEOUT_SECONDS))
 

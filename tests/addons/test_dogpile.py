@@ -70,6 +70,7 @@ class Account:
             raise ConnectionError
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("recipe", ["invalidate", "refresh in a thread", "cache uncommitted values"])
 @pytest.mark.parametrize("opens_session", [False, True])
 def test_deposits_match_a_direct_call(app, recipe, opens_session):

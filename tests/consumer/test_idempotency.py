@@ -381,6 +381,7 @@ def test_unsupported_connection_type_is_named(url: str) -> None:
         asyncio.run(first_time_async(Session(), SCOPE, "a"))  # type: ignore[arg-type]  # under test
 
 
+@pytest.mark.long
 @on_every_kind
 async def test_a_ledger_in_another_schema(doing: Doing, url: str) -> None:
     with pytest.raises(SettingsError, match="schema"):

@@ -29,6 +29,7 @@ def delay(harness, key="c42", email=ERASED, days=1):
     return harness.write(topic="customers", key=key, version=None, payload=email, run_at=timedelta(days=days))
 
 
+@pytest.mark.long
 def test_erased_event_is_never_published(harness):
     delay(harness)
     kept = delay(harness, "c7", KEPT)

@@ -175,7 +175,8 @@ def test_link_targets_exist(page: Path) -> None:
             assert (page.parent / target).exists(), f"{page.name} links to {target}, which does not exist"
 
 
-@pytest.mark.parametrize("of_log", [False, pytest.param(True, marks=pytest.mark.long)], ids=["others", "log-actions"])
+@pytest.mark.long
+@pytest.mark.parametrize("of_log", [False, True], ids=["others", "log-actions"])
 def test_generated_reference_is_current(of_log: bool) -> None:
     """The page of log actions is slow to generate, because every module that logs is parsed."""
     for page in reference.pages():

@@ -143,6 +143,7 @@ def test_commit_of_the_service_function_is_undone_by_a_failure(open_shop: Callab
     assert shop.all("SELECT id FROM customers") == [("kept",)]
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(("is_separate", "calls"), [(True, 1), (False, 2)])
 def test_marker_prevents_a_second_call_only_in_a_separate_transaction(open_shop, is_separate, calls):
     shop = open_shop("how-to/handlers.md", "crm")
@@ -162,6 +163,7 @@ def test_marker_prevents_a_second_call_only_in_a_separate_transaction(open_shop,
     assert sent == ["w1"] * calls
 
 
+@pytest.mark.long
 def test_separate_writes_survive_a_failure(open_shop: Callable[[str, str], Shop]) -> None:
     shop = open_shop("reference/transaction-semantics.md", "crm")
     events = [shop.event("customer.checked", {}) for _ in range(2)]  # the second is a duplicate key
@@ -207,6 +209,7 @@ def test_batch_handler_applies_every_event(other_forms: Shop) -> None:
     assert shop.all("SELECT * FROM balances ORDER BY 1") == [("w0", Decimal("0.30")), ("w1", Decimal("0.30"))]
 
 
+@pytest.mark.long
 def test_ordered_handlers_park_early_versions(open_shop: Callable[[str, str], Shop]) -> None:
     shop = open_shop("how-to/order.md", "accounts")
     batch = [
@@ -220,6 +223,7 @@ def test_ordered_handlers_park_early_versions(open_shop: Callable[[str, str], Sh
     assert shop.all("SELECT what FROM history") == [("account.opened",), ("account.closed",)]
 
 
+@pytest.mark.long
 def test_retry_policy_and_timeout_are_configured(open_shop: Callable[[str, str], Shop]) -> None:
     shop = open_shop("how-to/retries.md", "importer")
     batch = [shop.event("file.linked", payload) for payload in ({}, {"source": "busy"}, {"source": "odd"})]

@@ -20,6 +20,7 @@ def without_text(found: list[Message]) -> set[str]:
     return {each.name for each in found} - {each.name for each in found if each.text}
 
 
+@pytest.mark.long
 def test_every_finding_is_explained() -> None:
     rows = handwritten_rows("doctor.md")
     described = {(code.strip("`"), level) for code, levels, _ in rows for level in levels.split(", ")}

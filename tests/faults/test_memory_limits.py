@@ -81,6 +81,7 @@ def test_entries_acknowledged_by_all_groups_are_trimmed(harness: RelayHarness) -
     assert len(unread) == 250
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("payload", ["x" * 7_990, "x" * 8_100, "x" * 200_000, "😀" * 3_000], ids=len)
 def test_payloads_of_any_length_are_delivered_byte_equal(harness: RelayHarness, payload: str) -> None:
     event = harness.event(payload=payload)

@@ -32,6 +32,7 @@ def described_tables(definitions):
     }
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("branch", METADATA)
 def test_metadata_has_the_columns_keys_and_indexes_of_the_migrations(database_url, branch):
     metadata = METADATA[branch]()

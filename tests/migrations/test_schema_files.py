@@ -80,6 +80,7 @@ def draft_migration(branch: Branch, script: str, migrated: Definitions, declared
     return MIGRATION.format(names=", ".join(changed), revision=revision, previous=previous, functions=functions)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("branch", ["outbox", "consumer"])
 def test_schema_file_equals_the_migrations(database: psycopg.Connection[Any], branch: Branch, tmp_path: Path) -> None:
     script = read_script(branch)
@@ -116,6 +117,7 @@ CHANGES = {
 }
 
 
+@pytest.mark.long
 def test_each_kind_of_difference_is_shown(database: psycopg.Connection[Any]) -> None:
     script = read_script("outbox")
     original = declared_definitions(database, script)
@@ -124,6 +126,7 @@ def test_each_kind_of_difference_is_shown(database: psycopg.Connection[Any]) -> 
     assert [change for change, expected in CHANGES.items() if expected not in shown] == []
 
 
+@pytest.mark.long
 def test_drafted_migration_installs_a_changed_function(
     database: psycopg.Connection[Any], database_url: str, tmp_path: Path
 ) -> None:

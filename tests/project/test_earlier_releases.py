@@ -2,6 +2,8 @@
 
 import re
 
+import pytest
+
 from tests.support.paths import ROOT
 
 #: A version from 0.1.0 to 0.7.x, but no part of an IP address, or words that stand for one.
@@ -9,6 +11,7 @@ EARLIER_RELEASE = re.compile(r"(?<![\d.])0\.[1-7]\.\d+(?!\.?\d)|\b(?:earlier|old
 SUFFIXES = {".py", ".pyi", ".lua", ".sql", ".html", ".js", ".css"}
 
 
+@pytest.mark.long
 def test_no_source_file_names_a_release_before_0_8_0():
     files = [ROOT / "pytest_outbox.py", *(ROOT / "outbox").rglob("*"), *(ROOT / "consumer").rglob("*")]
     sources = [file for file in files if file.suffix in SUFFIXES and "migrations" not in file.relative_to(ROOT).parts]

@@ -31,8 +31,6 @@ EVERY_KIND = [
     *SYNC, "binds", "django", "psycopg2", *(f"{kind}+psycopg2" for kind in SYNC[:3]),
     *ASYNC, "async_asyncpg", "async_asyncpg_pool", *(f"{kind}+asyncpg" for kind in [*ASYNC[:3], "async_binds"]),
 ]  # fmt: skip
-#: One kind for each driver and for SQLAlchemy's sessions. With `on_every_kind`, the other kinds are `long`.
-_QUICK = {"session", "psycopg", "django", "psycopg2", "async_session", "async_psycopg", "async_asyncpg"}
 #: The kinds that open the URL ``sqlite://``.
 SQLITE = [*SYNC[:3], "binds", "django", "sqlite3", "async_session", "async_connection"]
 
@@ -44,9 +42,7 @@ def dialect(url: str, driver: str = "psycopg") -> str:
 def on_every_kind(scenario: Callable[..., Any]) -> Any:
     """Turn an async scenario(doing, url) into a test of every kind of connection."""
 
-    kinds = [kind if kind in _QUICK else pytest.param(kind, marks=pytest.mark.long) for kind in EVERY_KIND]
-
-    @pytest.mark.parametrize("kind", kinds)
+    @pytest.mark.parametrize("kind", EVERY_KIND)
     def test(kind: str, url: str) -> None:
         run_on(kind, url, lambda doing: scenario(doing, url))
 

@@ -18,6 +18,7 @@ exec(sys.argv[1])
 """
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("arguments", "ending"),
     [

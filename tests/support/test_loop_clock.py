@@ -62,6 +62,7 @@ def slow(request, database_url, redis_url, prefix):
         yield SlowLoop(loop, timer)
 
 
+@pytest.mark.long
 def test_timer_becomes_due_only_when_the_test_advances_the_clock(slow):
     slow.loop.run_once()
     assert slow.was_due == [False]
@@ -73,6 +74,7 @@ def test_timer_becomes_due_only_when_the_test_advances_the_clock(slow):
     assert loop_clock.now() - start == pytest.approx(2 * loop_clock.STEP_SECONDS), "two attempts failed"
 
 
+@pytest.mark.long
 def test_clock_runs_only_during_a_run(slow):
     with ThreadPoolExecutor(1) as pool:
         running = pool.submit(slow.loop.run)

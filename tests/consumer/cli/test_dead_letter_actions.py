@@ -125,6 +125,7 @@ def test_requeue_skips_events_that_could_be_applied_twice(cli: DeadLetterCommand
     assert f"1 skipped ({letters['cut']})" in "\n".join(output[-3:])
 
 
+@pytest.mark.long
 def test_requeue_skips_locked_rows_until_they_are_released(cli: DeadLetterCommands) -> None:
     operator, consumer, free = ids(3)
     cli.add_dead_letter(operator)
@@ -140,6 +141,7 @@ def test_requeue_skips_locked_rows_until_they_are_released(cli: DeadLetterComman
     assert cli.output("dead", "requeue", NAME, "--all", "--yes").splitlines()[-1] == "2 requeued"
 
 
+@pytest.mark.long
 def test_requeue_waits_for_a_concurrent_insert_of_a_purged_ledger_row(
     cli: DeadLetterCommands, monkeypatch: pytest.MonkeyPatch
 ) -> None:

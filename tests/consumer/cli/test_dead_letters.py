@@ -123,6 +123,7 @@ def test_invalid_arguments_are_rejected(cli: DeadLetterCommands) -> None:
         assert expected in str(result.exception), arguments
 
 
+@pytest.mark.long
 def test_show_prints_payloads_only_on_request(cli: DeadLetterCommands) -> None:
     fields = [b"id", b"x", b"data", b'{"card": "xyzw"}', b"raw", b"\xff\x00", b"\xfe", b"1", b"lines", b"a\nb"]
     number = cli.add_dead_letter(uuid.uuid4(), fields=fields, error="ValueError: of\nlines")
@@ -179,6 +180,7 @@ def test_untrusted_text_is_escaped(cli: DeadLetterCommands) -> None:
     assert "\\x1b]0;owned\\x07" in cli.output("dead", "list", NAME)
 
 
+@pytest.mark.long
 def test_export_writes_all_fields_to_a_private_file(cli: DeadLetterCommands, tmp_path: Path) -> None:
     fields = [b"data", b"\xff\x00", b"subject", "ключ 😀".encode()]
     cli.add_dead_letter(uuid.uuid4(), fields=fields)

@@ -86,6 +86,7 @@ def test_a_queue_ownership_conflict_is_logged_once(
     assert "outbox drop-group mailer" in output[0]
 
 
+@pytest.mark.long
 def test_a_long_queue_is_listed_completely(jobs: JobCommands) -> None:
     given = [Job(queue="mail", type="send", payload=n) for n in range(250)]
     assert all(jobs.lists.enqueue(given))

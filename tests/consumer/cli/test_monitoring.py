@@ -41,6 +41,7 @@ def test_waiting_events_are_listed_and_summarized(cli: DeadLetterCommands) -> No
     assert "no waiting events" in cli.output("status", "third")
 
 
+@pytest.mark.long
 def test_event_that_will_be_retried_is_not_listed_as_failed(cli: DeadLetterCommands) -> None:
     cli.add_waiting(reason="failed")
     cli.add_waiting(reason="gap", version=5)
@@ -50,6 +51,7 @@ def test_event_that_will_be_retried_is_not_listed_as_failed(cli: DeadLetterComma
     assert cli.json("waiting", NAME)[0]["reason"] == "failed"
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(("printed", "stored"), [("retrying", "failed"), ("missing_version", "gap")])
 def test_filters_accept_the_printed_and_the_stored_reason(cli: DeadLetterCommands, printed: str, stored: str) -> None:
     cli.add_waiting(reason="failed", error_class=None)
@@ -88,11 +90,13 @@ def test_lists_show_the_error_escaped_and_truncated(cli: DeadLetterCommands) -> 
         assert cli.json(*command, NAME)[0]["error"] == error["error"]
 
 
+@pytest.mark.long
 def test_waiting_help_suggests_a_reason_of_waiting_events(cli: DeadLetterCommands) -> None:
     text = cli.output("waiting", "--help")
     assert ("no_handler" in text, "attempts" in text) == (True, False)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("error", "has_state"), [(psycopg.errors.InsufficientPrivilege, True), (psycopg.OperationalError, False)]
 )

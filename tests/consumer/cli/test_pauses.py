@@ -27,6 +27,7 @@ def test_unknown_consumer_needs_force(cli: DeadLetterCommands) -> None:
     assert cli.json("resume", "walet")["changed"]
 
 
+@pytest.mark.long
 def test_reason_is_stored_as_one_printable_line(cli: DeadLetterCommands) -> None:
     assert isinstance(cli.run("pause", NAME, "--force", "--reason", "x" * 201).exception, SettingsError)
     assert cli.json("pause", NAME, "--force", "--reason", "bank\n\x1b[2J\udcff")["changed"]

@@ -10,6 +10,7 @@ from outbox.errors import SettingsError
 from tests.support import cached_cli
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("command", "remedy"),
     [

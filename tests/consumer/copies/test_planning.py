@@ -2,6 +2,7 @@
 
 import math
 
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -9,6 +10,7 @@ from consumer.copies.planning import FEWEST_ROWS, FIRST_RETRY_SECONDS, STEP_SECO
 from tests.support.properties import seeded
 
 
+@pytest.mark.long
 @seeded(20)
 @given(resync_seconds=st.sampled_from([0.01, 1, 3600]), surveys=st.integers(1, 3000))
 def test_repetitions_grow_with_the_logarithm_of_the_failure_and_never_stop(resync_seconds, surveys):

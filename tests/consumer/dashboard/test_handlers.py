@@ -106,6 +106,7 @@ def test_workers_are_summed_and_the_most_time_is_first():
     assert cells == ["4", "2", "750 ms", "2.0 s", "3.0 s", "1,000", "0", "2.5 ms", "40 ms", "2.5 s"]
 
 
+@pytest.mark.long
 def test_types_are_paged_and_stay_text():
     report = _report(*[HandlerTotals(f"{UNSAFE_TEXT}{number}", 1, 0, 1.0, 1.0) for number in range(22)])
     page = _page(lambda: [report], "?handlers=2")

@@ -27,6 +27,7 @@ def test_a_sum_with_a_lower_bound_is_one_and_json_has_its_number():
     assert (f"{total:,}", f"{total:>8,}", f"{total}", json.dumps(total)) == ("1,006+", "  1,006+", "1006", "1006")
 
 
+@pytest.mark.long
 def test_the_limit_of_a_summary_covers_all_waiting_states_but_not_dead_letters():
     counts = {"retrying": SUMMARY_ROWS - 20, "parked": 20, "dead": 3}
     failures = with_lower_bounds([FailureSummary("queue/mail", state, "gap", n, 90) for state, n in counts.items()])

@@ -35,6 +35,7 @@ def mounted(settings: DashboardSettings, access: Any, key: str = KEY) -> Client:
     return Client(wsgi_app(secret_key=key, authorize=lambda _: access, settings=settings))
 
 
+@pytest.mark.long
 def test_every_route_needs_access_and_readers_cannot_post(settings: DashboardSettings) -> None:
     stranger, reader = mounted(settings, None), mounted(settings, "read")
     capped = mounted(settings.model_copy(update={"dashboard_read_only": True}), "write")

@@ -85,6 +85,7 @@ def test_stopped_relay_precedes_failures() -> None:
     assert problem_list(dashboard(INCIDENT).get("/").text).split("<h2>")[1].startswith("no relay is connected")
 
 
+@pytest.mark.long
 def test_stopped_relay_without_a_backlog_comes_first_but_does_not_hide_errors() -> None:
     page = dashboard(replace(INCIDENT, unsealed={}, streams=[])).get("/").text
     assert problem_list(page).split("<h2>")[1].startswith("no relay is connected<")
@@ -241,6 +242,7 @@ def test_topic_with_only_delayed_events_is_shown_without_a_problem() -> None:
     assert "<dt>Delayed</dt><dd>1,234 <small>2 due" in pages.get("/topics").text.split('id="deadlines"')[1]
 
 
+@pytest.mark.long
 def test_unknown_delayed_events_are_not_shown_as_none() -> None:
     status = replace(INCIDENT, delayed_events=None)
     assert "<dt>Delayed</dt><dd>?</dd>" in dashboard(status).get("/topics").text

@@ -42,6 +42,7 @@ def test_login_redirects_to_the_requested_page() -> None:
     assert browser.get("/topics").status_code == 303
 
 
+@pytest.mark.long
 def test_late_response_cannot_undo_a_logout() -> None:
     """Only the login and the first form after it set the cookie."""
     browser = log_in(client())

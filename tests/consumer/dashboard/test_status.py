@@ -64,6 +64,7 @@ def test_pages_report_unavailable_servers_without_blocking(monkeypatch: pytest.M
     release.set()
 
 
+@pytest.mark.long
 def test_long_topic_lists_show_the_oldest_backlogs() -> None:
     def many(_previous: StatusSnapshot | None) -> StatusSnapshot:
         found = snapshot(None)
@@ -82,6 +83,7 @@ def test_long_topic_lists_show_the_oldest_backlogs() -> None:
         assert 'href="?search=topic-99&amp;page=2#main"' in browser.get(f"/topics?search=topic-99&page={number}").text
 
 
+@pytest.mark.long
 def test_event_is_found_by_key() -> None:
     browser = log_in(client())
     page = browser.get("/event?id=9").text

@@ -221,6 +221,7 @@ def test_worker_reports_and_consumer_reports_are_not_confused(redis_url, prefix)
         assert [worker.name for worker in router.workers.read()] == ["gaps", "refused"]
 
 
+@pytest.mark.long
 def test_delivery_does_not_wait_for_the_list(database_url, redis_url, prefix, monkeypatch, caplog):
     mailer, sent, writing, released = Consumer("mailer", queues=["mail"]), [], threading.Event(), threading.Event()
     mailer.job("send")(lambda job: sent.append(job.id))
@@ -234,6 +235,7 @@ def test_delivery_does_not_wait_for_the_list(database_url, redis_url, prefix, mo
     assert not [record for record in caplog.records if record.levelno >= logging.WARNING]
 
 
+@pytest.mark.long
 def test_names_stay_text(database_url, redis_url, prefix):
     call = RunningCall("queue/mail", UNSAFE_TEXT, uuid.uuid4(), 1, 2.0)
     with closing(Router.from_url(redis_url, prefix=prefix)) as router:
@@ -253,6 +255,7 @@ def test_long_list_is_paged():
     assert "last seen" not in first
 
 
+@pytest.mark.long
 def test_unavailable_redis_is_not_an_empty_list(database_url):
     page = _dashboard(database_url, f"redis://127.0.0.1:{refusing_port()}").get("/workers").text
     assert "Cannot read the workers from Redis" in page

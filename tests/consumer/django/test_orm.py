@@ -34,6 +34,7 @@ def count(url: str, table: str) -> int:
 # --- recording -----------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.long
 def test_events_are_in_djangos_transaction(django_database_url: str) -> None:
     from django.db import connection, transaction
 
@@ -52,6 +53,7 @@ def test_events_are_in_djangos_transaction(django_database_url: str) -> None:
     assert count(django_database_url, "outbox") == 1
 
 
+@pytest.mark.long
 def test_record_requires_a_usable_transaction(django_database_url: str) -> None:
     from django.db import connection, transaction
 
@@ -128,6 +130,7 @@ def test_orm_writes_commit_with_the_ledger_row(shop: Shop) -> None:
     assert count(shop.url, "outbox") == 1
 
 
+@pytest.mark.long
 def test_savepoints_and_server_side_cursors(shop: Shop) -> None:
     from django.db import IntegrityError, transaction
 
@@ -145,6 +148,7 @@ def test_savepoints_and_server_side_cursors(shop: Shop) -> None:
     assert count(shop.url, "orders_total") == 2
 
 
+@pytest.mark.long
 def test_server_side_cursors_with_server_side_binding(shop: Shop, monkeypatch: pytest.MonkeyPatch) -> None:
     from django.db import connections
 
@@ -156,6 +160,7 @@ def test_server_side_cursors_with_server_side_binding(shop: Shop, monkeypatch: p
     assert [each.customer for each in found] == ["ali"]
 
 
+@pytest.mark.long
 def test_errors_are_classified_as_without_django(shop: Shop) -> None:
     from django.db import connection
 

@@ -135,6 +135,7 @@ def test_task_computes_what_a_direct_call_does():
     assert planned[1] == planned[0]
 
 
+@pytest.mark.long
 @seeded(30)
 @given(st.dictionaries(st.integers(0, 99), st.sampled_from([MONDAY, IN_LAGOS, WITH_OFFSET]), min_size=1))
 def test_equal_times_in_a_set_keep_their_own_zones(times):

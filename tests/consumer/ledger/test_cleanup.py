@@ -104,6 +104,7 @@ def test_a_recently_processed_event_with_an_old_id_is_retained(harness: RelayHar
     assert Ledger("ledger").partitions.seconds_ahead(harness.db) > 7 * DAY, "empty future partitions remain"
 
 
+@pytest.mark.long
 def test_a_retained_partition_does_not_block_dropping_others(
     harness: RelayHarness, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -217,6 +218,7 @@ def test_cleanup_continues_promptly_while_expired_rows_remain(
     assert ledger_rows(harness) == 0
 
 
+@pytest.mark.long
 def test_expired_partitions_are_dropped_and_other_rows_deleted_in_batches(database_url: str) -> None:
     with connections.connect(database_url, "test", autocommit=True) as connection:
         queries = Ledger("ledger")

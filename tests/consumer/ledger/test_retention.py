@@ -270,6 +270,7 @@ def test_a_consumer_with_rejected_settings_purges_nothing(harness: RelayHarness)
     assert consume(harness) == once
 
 
+@pytest.mark.long
 def test_retention_is_validated_against_every_lane(harness: RelayHarness) -> None:
     """Nothing has been published to the first lane yet."""
     harness.transport().leave([f"{TOPIC}:2"], 7 * DAY, int(time.time()))

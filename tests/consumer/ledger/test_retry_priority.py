@@ -54,6 +54,7 @@ def test_higher_priorities_come_first_and_then_the_longest_due(ledger: Ledger, c
     assert [row.receipt for row in lease(ledger, connection, 9)] == ["high-0", "normal-0", "normal-1", "low-0", "low-1"]
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("limit", [1, 3, 16, 48])
 @pytest.mark.parametrize(
     "shares", [{"low": 1, "normal": 4, "high": 11}, {"low": 1, "normal": 15}, {"low": 1, "high": 15}], ids=str

@@ -67,6 +67,7 @@ def test_rows_that_are_still_needed_do_not_retain_the_others(harness: RelayHarne
     assert remaining(harness) == kept | {retried, requeueable}
 
 
+@pytest.mark.long
 def test_the_limit_covers_all_partitions(harness: RelayHarness) -> None:
     create_partition(harness, 41, 34), create_partition(harness, 34, 27)
     for days in (50, 40, 40, 33, 33):
@@ -74,6 +75,7 @@ def test_the_limit_covers_all_partitions(harness: RelayHarness) -> None:
     assert [purge(harness, 2) for _ in range(4)] == [2, 2, 1, 0]
 
 
+@pytest.mark.long
 def test_large_and_unmanaged_partitions_keep_their_rows(harness: RelayHarness, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("consumer.ledger.retention._SMALL_PARTITION_BYTES", 8192)
     harness.db.execute(f"ALTER TABLE public.{create_partition(harness, 48, 41)} RENAME TO archive")

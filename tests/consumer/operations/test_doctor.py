@@ -376,6 +376,7 @@ def test_handler_without_an_order_is_reported_once_its_events_have_versions(harn
     assert levels() == ["error"]
 
 
+@pytest.mark.long
 def test_unstated_across_types_is_reported(harness: RelayHarness) -> None:
     consumer = Consumer("ledger", topics=[TOPIC])
     for type in ("saved", "deleted"):

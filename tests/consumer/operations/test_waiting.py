@@ -186,6 +186,7 @@ def test_past_gap_does_not_skip_a_dead_letter(till: Till, database: Database, mo
     assert database.effects == 5
 
 
+@pytest.mark.long
 def test_a_release_does_not_skip_a_dead_letter(till: Till, database: Database) -> None:
     """Version 1 is missing, version 2 has stopped waiting for it, and version 3 still waits."""
     operations = Operations(NAME)
@@ -203,6 +204,7 @@ def test_a_release_does_not_skip_a_dead_letter(till: Till, database: Database) -
     assert till.work() == [APPLIED]
 
 
+@pytest.mark.long
 @pytest.mark.usefixtures("impatient")
 @pytest.mark.parametrize("command", ["retry", "give-up"])
 def test_a_leased_event_is_skipped(till: Till, database: Database, command: str) -> None:
@@ -213,6 +215,7 @@ def test_a_leased_event_is_skipped(till: Till, database: Database, command: str)
     assert (till.lease(), till.processor.process(leased), database.dead) == ([], [APPLIED], [])
 
 
+@pytest.mark.long
 @pytest.mark.usefixtures("impatient")
 @pytest.mark.parametrize(("command", "last_step"), [("retry", "make_due"), ("give-up", "dead_letter")])
 def test_a_worker_can_release_its_lease_during_a_command(
@@ -226,6 +229,7 @@ def test_a_worker_can_release_its_lease_during_a_command(
     assert database.all("SELECT starts FROM message_failures WHERE lease IS NULL") == [0]
 
 
+@pytest.mark.long
 @pytest.mark.usefixtures("impatient")
 def test_an_expired_lease_is_taken_unless_its_row_is_locked(till: Till, database: Database) -> None:
     till.receive(entry(payload=BAD))
@@ -239,6 +243,7 @@ def test_an_expired_lease_is_taken_unless_its_row_is_locked(till: Till, database
     assert (till.processor.process(leased), database.effects, database.dead) == ([DUPLICATE], 0, ["given_up"])
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("fails", [True, False])
 def test_give_up_waits_for_a_running_attempt(
     till: Till, database: Database, monkeypatch: pytest.MonkeyPatch, fails: bool

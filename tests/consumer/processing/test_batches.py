@@ -146,6 +146,7 @@ def test_failed_handler_does_not_leak_loaded_objects(database: Database, engine:
     assert database.all("SELECT name FROM public.names ORDER BY name") == ["a", "c"]
 
 
+@pytest.mark.long
 def test_deferred_constraint_is_checked_at_commit(database: Database, engine: sqlalchemy.Engine) -> None:
     database.connection.execute(
         "CREATE TABLE public.late (n int UNIQUE DEFERRABLE INITIALLY DEFERRED); INSERT INTO public.late VALUES (1)"
@@ -187,6 +188,7 @@ def test_dead_letter_limit_pauses_the_consumer(
     assert None in pause_reasons(caplog)
 
 
+@pytest.mark.long
 def test_dead_letter_limit_ignores_old_rows(
     database: Database, start: Callable[..., Worker], monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -56,6 +56,7 @@ def test_handled_type_still_fails(bank):
     assert Processor(consumer(), bank.engine()).process([delivery("a", "text")]) == [DEAD]
 
 
+@pytest.mark.long
 def test_sequence_counts_skipped_versions_in_any_order(bank):
     processor = Processor(consumer(Order.NEXT), bank.engine())
     assert processor.process([delivery("a", 1, version=3), delivery("b", version=2)]) == [PARKED, PARKED]
@@ -159,6 +160,7 @@ def fleet(bank):
     return Fleet(bank)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("order", [Order.ANY, Order.KEY, Order.NEXT])
 def test_type_that_a_newer_worker_handles_is_left_to_it(bank, fleet, order):
     old = fleet.start("a", order=order)
@@ -171,6 +173,7 @@ def test_type_that_a_newer_worker_handles_is_left_to_it(bank, fleet, order):
     assert bank.rows("TABLE message_failures") == []
 
 
+@pytest.mark.long
 def test_retry_of_a_newer_worker_is_left_to_it(bank, fleet):
     old = fleet.start("a")
     assert old.process([delivery("c")]) == [IGNORED]  # it has just read the list
@@ -193,6 +196,7 @@ def test_event_is_skipped_once_no_worker_handles_it(bank, fleet):
     assert bank.rows("TABLE message_failures") == []
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("order", [Order.ANY, Order.KEY])
 def test_retry_that_a_rollback_skips_can_be_replayed(bank, fleet, order):
     paid = delivery("b", version=1)

@@ -33,6 +33,7 @@ def cancelled(db: psycopg.Connection[Any], queue: RecordingQueue) -> Callable[[u
     return lambda job: cancel(db, Operations("mailer"), queue, "mail", job)
 
 
+@pytest.mark.long
 def test_cancellation_survives_redis_data_loss(
     db: psycopg.Connection[Any],
     queue: RecordingQueue,

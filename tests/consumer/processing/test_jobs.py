@@ -94,6 +94,7 @@ def test_job_status_is_reported_to_the_queue(
     )
 
 
+@pytest.mark.long
 def test_handlers_of_every_kind_have_results(
     db: psycopg.Connection[Any], queue: RecordingQueue, start: Callable[..., Worker]
 ) -> None:
@@ -138,6 +139,7 @@ def test_result_is_reported_after_a_redis_outage_unless_the_worker_dies(
     assert ran == [reported_job, lost]
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("result", [{1, 2}, float("nan"), {"at": object()}, {"deep": [[[b"x"]]]}])
 def test_unserializable_result_does_not_fail_the_job(
     db: psycopg.Connection[Any], queue: RecordingQueue, start: Callable[..., Worker], result: Any
@@ -151,6 +153,7 @@ def test_unserializable_result_does_not_fail_the_job(
     assert str(queue.last(job).error).startswith("the result was not stored: InvalidEvent: result")
 
 
+@pytest.mark.long
 def test_generator_is_not_a_valid_result(
     db: psycopg.Connection[Any], queue: RecordingQueue, start: Callable[..., Worker]
 ) -> None:
@@ -180,6 +183,7 @@ def test_redelivered_job_reports_its_ledger_outcome(
     assert outcome(db, job) == before
 
 
+@pytest.mark.long
 def test_failed_status_update_does_not_block_jobs(
     db: psycopg.Connection[Any], queue: RecordingQueue, start: Callable[..., Worker]
 ) -> None:
@@ -244,6 +248,7 @@ def test_slow_jobs_are_claimed_singly_and_fast_jobs_in_batches(
     assert max(claimed) >= 16
 
 
+@pytest.mark.long
 def test_slow_job_does_not_delay_others(
     db: psycopg.Connection[Any], queue: RecordingQueue, start: Callable[..., Worker], monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -2,6 +2,8 @@
 
 import random
 
+import pytest
+
 from consumer import Consumer
 from consumer.processing.decoding import decode
 from consumer.processing.failures.policy import ProcessingLimits
@@ -22,6 +24,7 @@ def item(kind, key, **values):
     return decode(Delivery("bank", "1-0", fields), CONSUMER, ProcessingLimits())
 
 
+@pytest.mark.long
 def test_plan_runs_every_item_once_and_keeps_the_order_of_each_key():
     for seed in range(300):
         rng = random.Random(seed)

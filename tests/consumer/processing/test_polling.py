@@ -130,6 +130,7 @@ def test_completed_iteration_counts_as_progress(database: Database, start: Calla
         thread.join(60)
 
 
+@pytest.mark.long
 def test_long_iteration_reports_progress(database: Database, start: Callable[..., Worker]) -> None:
     calls: list[tuple[float, float]] = []  # the age of the last progress, and the time just after reading it
 

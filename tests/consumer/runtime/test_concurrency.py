@@ -243,6 +243,7 @@ def test_fatal_error_stops_all_processes(site: ConsumerHarness, options: tuple[s
     assert "action=process_ended" not in site.output()
 
 
+@pytest.mark.long
 def test_import_error_is_reported_once(site: ConsumerHarness) -> None:
     (site.folder / "shop.py").write_text("import nothing_of_the_kind")
     assert start_consumer(site, "--processes", "3").wait(60) == 1

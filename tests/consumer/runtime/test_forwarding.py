@@ -14,6 +14,7 @@ from outbox.telemetry import Claimed, Durations, Measurement, Outcomes
 from tests.support.waiting import eventually
 
 
+@pytest.mark.long
 def test_measurements_of_children_reach_one_observer() -> None:
     forwarder, seen = Forwarder(), list[Measurement]()
     children = []
@@ -30,6 +31,7 @@ def test_measurements_of_children_reach_one_observer() -> None:
     assert [seen.count(Outcomes("wallet", {"applied": n}, 0.5)) for n in range(3)] == [10, 10, 10]
 
 
+@pytest.mark.long
 def test_send_does_not_block_on_a_slow_reader() -> None:
     forwarder, seen = Forwarder(), list[Measurement]()
     for number in range(20_000):  # overflows the socket buffer

@@ -22,9 +22,7 @@ from tests.support.drivers import dialect, opened, run_on
 #: The kinds of connection that report their commits.
 KINDS = [
     "session", "connection", "django", "async_session", "async_connection",
-    *(pytest.param(kind, marks=pytest.mark.long) for kind in (
-        "scoped_session", "binds", "connection+psycopg2", "async_scoped_session", "async_connection+asyncpg"
-    )),
+    "scoped_session", "binds", "connection+psycopg2", "async_scoped_session", "async_connection+asyncpg",
 ]  # fmt: skip
 
 

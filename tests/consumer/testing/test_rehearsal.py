@@ -194,6 +194,7 @@ def test_rehearsal_matches_the_worker(
     assert rehearsed(parts) == performed(parts, database_url, redis_url, prefix)
 
 
+@pytest.mark.long
 def test_rehearsal_writes_its_effects_to_postgresql(database_url: str) -> None:
     made = Consumer("kit", topics=["t"], retry=_TWICE)
 

@@ -98,6 +98,7 @@ def logged_losses(caplog):
     return [record.lost for record in caplog.records if getattr(record, "action", None) == "claim_lost"]
 
 
+@pytest.mark.long
 def test_idle_renewal_thread_blocks_and_serves_the_next_deliveries(busy, monkeypatch):
     def has(deliveries, *states):
         is_owned = original(deliveries, *states)
@@ -123,6 +124,7 @@ def test_idle_renewal_thread_blocks_and_serves_the_next_deliveries(busy, monkeyp
     eventually(lambda: not busy.threads())
 
 
+@pytest.mark.long
 def test_renewal_thread_ends_after_a_long_idle_time_and_starts_again(busy, no_idle_threads):
     for _ in range(3):
         owned = busy.begin()
@@ -133,6 +135,7 @@ def test_renewal_thread_ends_after_a_long_idle_time_and_starts_again(busy, no_id
         eventually(lambda: not busy.threads())
 
 
+@pytest.mark.long
 def test_later_iterations_share_the_renewal_thread(busy, one_per_fetch):
     busy.begin()
     busy.finish()
@@ -142,12 +145,14 @@ def test_later_iterations_share_the_renewal_thread(busy, one_per_fetch):
     assert busy.next_renewal() == ["3"]
 
 
+@pytest.mark.long
 def test_claim_outlasts_one_missed_renewal(busy):
     busy.begin(claim_seconds=3600)
     interval = busy.worker._parts.renewal._redis._scheduler.due_at - time.monotonic()
     assert 0 < interval <= 0.45 * 3600  # two such periods are shorter than the claim
 
 
+@pytest.mark.long
 def test_renewal_resumes_after_an_outage(busy, caplog):
     owned = busy.begin()
     busy.transport.failure = TransportUnavailable("unavailable", "ConnectionError")
@@ -163,6 +168,7 @@ def test_renewal_resumes_after_an_outage(busy, caplog):
     assert logged_losses(caplog) == []
 
 
+@pytest.mark.long
 def test_lost_claims_are_logged_once_and_not_retaken(busy, caplog):
     owned, transport = busy.begin(), busy.transport
     transport.claim(GROUP, "other", TOPIC, 0, 1)
@@ -189,6 +195,7 @@ def test_delivery_acknowledged_during_a_renewal_is_no_lost_claim(busy, caplog, m
     assert (finished, logged_losses(caplog)) == ([{"applied": 3}], [])
 
 
+@pytest.mark.long
 def test_released_deliveries_are_not_renewed(busy, one_per_fetch):
     busy.begin()
     assert busy.next_renewal() == ["1", "2", "3"]
@@ -198,6 +205,7 @@ def test_released_deliveries_are_not_renewed(busy, one_per_fetch):
     assert [each.receipt for each in busy.transport.claim(GROUP, "other", TOPIC, 3600, 10).deliveries] == ["2", "3"]
 
 
+@pytest.mark.long
 def test_forked_child_has_no_renewal_thread(busy):
     busy.begin()
     busy.next_renewal()
@@ -208,6 +216,7 @@ def test_forked_child_has_no_renewal_thread(busy):
     assert busy.next_renewal()
 
 
+@pytest.mark.long
 def test_close_stops_renewal(busy, one_per_fetch):
     busy.begin(claim_seconds=3600, takeover_seconds=3600)
     busy.finish()
@@ -217,6 +226,7 @@ def test_close_stops_renewal(busy, one_per_fetch):
     assert busy.transport.requests == []
 
 
+@pytest.mark.long
 def test_long_pending_list_is_scanned_in_pages(start, monkeypatch):
     """Each stream has its own cursor, and a finished stream waits for the next scan."""
     transport, requests, cursors = MemoryTransport(), [], ["5-0"]

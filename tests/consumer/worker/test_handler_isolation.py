@@ -225,6 +225,7 @@ def test_read_only_handler_transaction_is_not_an_outage(
     assert database.effects == 2
 
 
+@pytest.mark.long
 def test_maintenance_ignores_session_settings_of_handlers(
     database: Database, start: Callable[..., Worker], monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -54,6 +54,7 @@ def consumer_with(lifespan: Any) -> Consumer:
     return app
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("kind", ["sync", "sync manager", "async", "async manager"])
 def test_workers_share_one_lifespan(kind: str, start: Start) -> None:
     steps: list[str] = []
@@ -84,6 +85,7 @@ def test_failed_startup_stops_all_workers_before_they_read(kind: str, start: Sta
     assert steps == ["start"]
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("kind", ["sync", "async"])
 def test_failed_shutdown_is_logged(kind: str, start: Start, caplog: pytest.LogCaptureFixture) -> None:
     worker = start(consumer_with(lifespan_of(kind, [], failing="stop")), MemoryTransport())

@@ -5,6 +5,8 @@ from __future__ import annotations
 from contextlib import ExitStack
 from unittest import mock
 
+import pytest
+
 from consumer import Consumer
 from consumer.worker.maintenance import INTERVAL_SECONDS
 from outbox.transport import StreamTransport, replay_stream
@@ -12,6 +14,7 @@ from tests.support import loop_clock
 from tests.support.stream_harness import StreamHarness
 
 
+@pytest.mark.long
 def test_only_replay_streams_with_entries_are_inspected(database_url: str, redis_url: str, prefix: str) -> None:
     consumer = Consumer("ledger", topics=["a", "b", "c"])
     consumer.on("note")(lambda event, session: None)

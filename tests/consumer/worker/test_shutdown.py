@@ -95,6 +95,7 @@ def test_released_deliveries_are_not_counted(site: ConsumerHarness) -> None:
     site.settled(16)
 
 
+@pytest.mark.long
 def test_deliveries_outside_the_running_group_are_released_immediately(database_url: str) -> None:
     """The release waits for neither the running handler nor the drain timeout."""
     transport, busy, gate = MemoryTransport(), threading.Event(), threading.Event()
@@ -176,6 +177,7 @@ def sleeping(site: ConsumerHarness) -> bool:
         return connection.execute(query).fetchone() is not None
 
 
+@pytest.mark.long
 def test_shutdown_preserves_scheduled_retries(database_url: str) -> None:
     """The interrupted retry is released uncounted, although the open transaction had locked its row."""
     transport, busy, gate = MemoryTransport(), threading.Event(), threading.Event()
@@ -234,6 +236,7 @@ def test_reads_request_at_most_one_second_of_blocking(start: Callable[..., Worke
     assert max(timeouts) == 1
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("failing", ["read", "ack"])
 def test_close_sends_no_requests_after_a_redis_timeout(
     failing: str, database: Database, start: Callable[..., Worker]

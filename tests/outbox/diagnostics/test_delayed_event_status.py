@@ -41,6 +41,7 @@ def login(harness):
     harness.db.execute(f"DROP OWNED BY {name}; DROP ROLE {name}")
 
 
+@pytest.mark.long
 def test_event_is_overdue_once_it_is_both_recorded_and_due(harness):
     delay(harness, "never", "'infinity'", recorded="1 day")
     delay(harness, "backdated", "'-infinity'", recorded="1 hour")
@@ -62,6 +63,7 @@ def test_count_is_bounded_and_a_large_topic_hides_no_other(harness):
     assert {name: f"{n.events:,} {n.due:,}" for name, n in counts.items()} == {"large": "3+ 3+", "small": "1 1"}
 
 
+@pytest.mark.long
 def test_role_that_cannot_read_them_reports_unknown(harness, login):
     name, url = login
     harness.db.execute(f"REVOKE ALL ON outbox_delayed FROM {name}")
@@ -69,6 +71,7 @@ def test_role_that_cannot_read_them_reports_unknown(harness, login):
     assert monitoring.status(harness.settings(database_url=url)).delayed_events is None
 
 
+@pytest.mark.long
 def test_remedy_names_the_privilege_that_the_relay_lacks(harness, login):
     name, url = login
     harness.db.execute(f"REVOKE DELETE ON outbox_delayed FROM {name}")

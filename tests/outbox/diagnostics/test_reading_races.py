@@ -1,5 +1,7 @@
 """The readers, while the servers change between two of their requests or answer only in part."""
 
+import pytest
+
 from outbox.diagnostics.connections import opened
 from outbox.diagnostics.facts import OutboxFacts
 from outbox.diagnostics.monitoring import status
@@ -11,6 +13,7 @@ from outbox.transport import StreamTransport
 from tests.support.relay_harness import TOPIC, drain
 
 
+@pytest.mark.long
 def test_epoch_that_begins_during_the_reading_is_not_stale(harness, monkeypatch):
     harness.write(1)
     drain(harness.relay())

@@ -159,6 +159,7 @@ def test_outcomes_are_read_before_the_consumer_tables_are_migrated(harness: Rela
     assert trace_event(harness, event_id).steps[-1].text == "applied by wallet"
 
 
+@pytest.mark.long
 def test_finds_an_id_without_a_timestamp(harness: RelayHarness) -> None:
     harness.write(5)
     event_id = uuid.uuid4()

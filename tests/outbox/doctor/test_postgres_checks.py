@@ -31,6 +31,7 @@ def with_setting(url: str, *settings: str) -> str:
     return f"{url}{'&' if '?' in url else '?'}options={quote(' '.join(f'-c {setting}' for setting in settings))}"
 
 
+@pytest.mark.long
 def test_missing_or_outdated_tables_are_errors(empty_database_url: str, harness: RelayHarness) -> None:
     missing = finding_for(harness, "schema-revision", database_url=empty_database_url)
     assert (missing.level, "outbox migrate" in missing.do) == ("error", True)

@@ -222,6 +222,7 @@ def test_services_warn_of_unknown_variables(harness: RelayHarness, tmp_path: Pat
     assert path.read_text().count(line) == 1
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("package", ["outbox", "consumer"])
 def test_commands_warn_of_unknown_variables_and_print_the_version(package: str) -> None:
     def run(*arguments: str) -> tuple[str, str]:

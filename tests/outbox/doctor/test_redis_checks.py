@@ -209,6 +209,7 @@ def test_checks_work_with_least_privilege(database_url: str, own_valkey: Callabl
         assert not with_code(findings, "redis-memory"), "a skipped check must not be reported as passed"
 
 
+@pytest.mark.long
 def test_permissions_are_checked_before_any_stream_exists(
     harness: RelayHarness, own_valkey: Callable[..., ValkeyServer]
 ) -> None:

@@ -111,6 +111,7 @@ def test_a_server_that_died_by_itself_starts_again(own_server: OwnServer) -> Non
     assert get(server) == "before"
 
 
+@pytest.mark.long
 def test_a_given_directory_outlives_its_server(own_server: OwnServer, open_dir: Path) -> None:
     first = own_server(data_dir=open_dir / "given")
     put(first, "before")

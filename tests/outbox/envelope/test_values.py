@@ -89,6 +89,7 @@ class Review(BaseModel):
     author: Buyer | Seller
 
 
+@pytest.mark.long
 @pytest.mark.filterwarnings("ignore:Pydantic serializer warnings")
 @pytest.mark.parametrize("seeds", [range(60), pytest.param(range(60, 3000), marks=pytest.mark.extended)])
 def test_generated_value_arrives_equal_or_is_refused_for_a_hazard(seeds):

@@ -37,6 +37,7 @@ def test_consumers_deduplicate_replayed_events(harness: RelayHarness) -> None:
     assert harness.consume() == Counter(dict.fromkeys([*ids, *new], 1))
 
 
+@pytest.mark.long
 def test_rejects_a_stream_owned_by_another_outbox(harness: RelayHarness) -> None:
     ids = harness.write(3)
     drain(harness.relay())
@@ -58,6 +59,7 @@ def test_rejects_one_consumer_of_a_topic_owned_by_another_outbox(harness: RelayH
         assert transport.inspect(replay_stream(TOPIC, "ledger")).length == 0
 
 
+@pytest.mark.long
 def test_uses_the_stored_lane_count(harness: RelayHarness) -> None:
     """The operator's shell may lack the relay's OUTBOX_LANES."""
     ids = harness.write(3, key="k")
@@ -67,6 +69,7 @@ def test_uses_the_stored_lane_count(harness: RelayHarness) -> None:
     assert harness.ids() == []
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("topic", [TOPIC, "queue/mail"])
 def test_keeps_the_retention_that_the_relay_has_stated(harness: RelayHarness, topic: str) -> None:
     """A worker exits if that retention exceeds its ledger's."""
@@ -257,6 +260,7 @@ def test_batch_selection_includes_late_commits(harness: RelayHarness) -> None:
                 survey(store, connection, Selection(batches=wrong))
 
 
+@pytest.mark.long
 def test_steps_are_bounded_in_bytes(harness: RelayHarness) -> None:
     ids = harness.write(5, payload={"x": "x" * 600}) + harness.write(2, payload={"x": "x" * 5000}) + harness.write(1)
     drain(harness.relay())
@@ -264,6 +268,7 @@ def test_steps_are_bounded_in_bytes(harness: RelayHarness) -> None:
     assert harness.ids(replay_stream(TOPIC, "x")) == ids
 
 
+@pytest.mark.long
 def test_respects_the_rate_limit(harness: RelayHarness) -> None:
     harness.write(3)
     drain(harness.relay())

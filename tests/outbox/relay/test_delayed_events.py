@@ -60,6 +60,7 @@ def test_event_is_published_once_when_due_and_blocks_no_later_event(site):
     assert site.waiting() == 0
 
 
+@pytest.mark.long
 def test_only_due_events_are_released_in_the_order_of_their_times(site):
     site.delay(datetime.max.replace(tzinfo=UTC))
     second = site.delay(PAST + HOUR)

@@ -70,6 +70,7 @@ def test_poll_interval_depends_on_activity(
     assert pauses == [pause]
 
 
+@pytest.mark.long
 def test_close_disconnects_from_postgresql(harness: RelayHarness) -> None:
     relay = harness.relay()
     relay.run_once()
@@ -95,6 +96,7 @@ def test_relay_that_loses_the_seal_race_stands_by(harness: RelayHarness) -> None
     assert [m for m in seen if isinstance(m, StandBy)] == [StandBy(1), StandBy(None)]
 
 
+@pytest.mark.long
 def test_run_publishes_until_stop(harness: RelayHarness) -> None:
     with running(harness.relay()):
         ids = harness.write(3)
@@ -210,12 +212,14 @@ def test_an_outbox_without_tables_is_refused(empty_database_url: str, redis_url:
         harness.relay().run_once()
 
 
+@pytest.mark.long
 def test_plans_of_a_relay_use_indexes(harness: RelayHarness) -> None:
     relay = harness.relay()
     relay.run_once()
     assert relay._context.connect().execute("SHOW enable_seqscan").fetchone() == ("off",)
 
 
+@pytest.mark.long
 def test_relay_publishes_without_partition_privileges(
     harness: RelayHarness, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:

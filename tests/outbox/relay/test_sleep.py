@@ -212,6 +212,7 @@ def test_every_periodic_task_can_end_the_sleep(harness: RelayHarness, name: str)
     assert relay._due_at <= now + 0.1, "a backfill is active"
 
 
+@pytest.mark.long
 def test_stop_in_a_forked_child_does_not_disturb_the_sleep(harness: RelayHarness) -> None:
     relay = locked(harness)
     relay._sleep(Pause(0, 0))
@@ -221,6 +222,7 @@ def test_stop_in_a_forked_child_does_not_disturb_the_sleep(harness: RelayHarness
     assert not select.select([relay._sleeper._pipe.reader], [], [], 0)[0]
 
 
+@pytest.mark.long
 def test_closed_relay_has_no_pipe_and_can_be_stopped(harness: RelayHarness) -> None:
     relay = locked(harness)
     relay._sleep(Pause(0, 0))
@@ -322,6 +324,7 @@ def test_relay_that_only_polls_is_not_notified(harness: RelayHarness) -> None:
     assert session_state(relay) == before
 
 
+@pytest.mark.long
 def test_commit_just_before_the_lock_prevents_the_sleep(harness: RelayHarness) -> None:
     relay = harness.relay()
     drain(relay)
@@ -393,10 +396,12 @@ def test_lock_outlasts_a_sleep_and_a_redis_timeout(harness: RelayHarness) -> Non
     assert session_state(relay)[:2] == ("165s", "165s")
 
 
+@pytest.mark.long
 def test_lock_outlasts_the_longest_default_sleep(harness: RelayHarness) -> None:
     assert session_state(locked(harness, redis_timeout_seconds=100))[:2] == ("106s", "106s")
 
 
+@pytest.mark.long
 def test_transaction_opened_before_the_sleep_is_found_by_polling(harness: RelayHarness) -> None:
     producer, relay = harness.connect(), harness.relay()
     ids = harness.write(1, producer)

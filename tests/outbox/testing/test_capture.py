@@ -80,6 +80,7 @@ def test_only_committed_events_count_on_sqlite(kind: str) -> None:
     assert numbers(events) == [1, 2, 3, 4]
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("kind", EVERY_KIND)
 def test_result_matches_the_outbox_on_postgresql(url: str, kind: str) -> None:
     before = len(rows(url))

@@ -91,6 +91,7 @@ def test_producer_tests_pass(tmp_path: Path, postgres_url: str, sqlite: bool) ->
     assert (done.returncode, "Ran 7 tests" in done.stderr) == (0, True), done.stderr
 
 
+@pytest.mark.long
 def test_flush_outside_tests_keeps_the_outbox(django_database_url: str, monkeypatch: pytest.MonkeyPatch) -> None:
     from django.core.management import call_command
     from django.db import connection, transaction

@@ -56,6 +56,7 @@ async def is_new(doing):
     return first_time(doing.handle, "hooks", "a")
 
 
+@pytest.mark.long
 @on_every_kind
 async def test_variables_are_read_on_each_call(doing: Doing, url):
     await doing.record(event())

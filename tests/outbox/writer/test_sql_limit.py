@@ -27,6 +27,7 @@ def test_sql_function_limits_the_payload(url: str) -> None:
     assert len(rows(url)) == 3
 
 
+@pytest.mark.long
 def test_upgrade_keeps_the_functions_privileges(empty_database_url: str) -> None:
     privileges = "SELECT proacl::text, prosecdef, obj_description(oid) FROM pg_proc WHERE proname = 'outbox_record'"
     with psycopg.connect(empty_database_url) as connection:

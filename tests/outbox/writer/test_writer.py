@@ -81,6 +81,7 @@ async def test_an_outer_rollback_undoes_a_released_savepoint(doing: Doing, url: 
     assert (rows(url), balance(url)) == ([], 0)
 
 
+@pytest.mark.long
 @on_every_kind
 async def test_many_events_keep_their_order_and_their_transaction(doing: Doing, url: str) -> None:
     made = [event(n, version=n) for n in range(1000)]

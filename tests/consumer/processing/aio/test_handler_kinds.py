@@ -46,6 +46,7 @@ def test_pending_changes_are_flushed_and_committed(call: CallHandler, engine: sq
     assert balance(engine) == 11
 
 
+@pytest.mark.long
 def test_database_error_is_attributed_to_its_event(call: CallHandler, engine: sqlalchemy.Engine) -> None:
     async def handler(event: Envelope, session: AsyncSession) -> None:
         session.add(Entry(id=1, account="unknown"))
@@ -55,6 +56,7 @@ def test_database_error_is_attributed_to_its_event(call: CallHandler, engine: sq
     assert idle_in_transaction(engine) == 0
 
 
+@pytest.mark.long
 def test_async_batch_handler(call: CallHandler, engine: sqlalchemy.Engine) -> None:
     async def handler(events: list[Envelope[int]], session: AsyncSession) -> None:
         for each in events:
@@ -64,6 +66,7 @@ def test_async_batch_handler(call: CallHandler, engine: sqlalchemy.Engine) -> No
     assert balance(engine) == 10
 
 
+@pytest.mark.long
 def test_async_session_operations(call: CallHandler, engine: sqlalchemy.Engine) -> None:
     seen: list[Any] = []
 
@@ -130,6 +133,7 @@ def test_handler_may_use_awaited_tasks_and_timeouts(call: CallHandler, engine: s
     assert balance(engine) == 1
 
 
+@pytest.mark.long
 def test_partly_consumed_generators_are_allowed(call: CallHandler, engine: sqlalchemy.Engine) -> None:
     closed: list[int] = []
 

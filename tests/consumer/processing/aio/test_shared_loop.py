@@ -80,6 +80,7 @@ ENTRY_POINTS: dict[str, Statement] = {
 }
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("statement", ENTRY_POINTS.values(), ids=ENTRY_POINTS.keys())
 def test_waiting_for_a_row_lock_does_not_block_its_holder(
     statement: Statement, start: Start, engine: sqlalchemy.Engine

@@ -79,6 +79,7 @@ def test_context_covers_the_wrapper_the_handler_its_hooks_and_its_events(bank, d
     assert bank.column("SELECT headers->>'tenant' FROM outbox ORDER BY position") == TENANTS
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("driver", ["own", "psycopg"])
 def test_context_survives_a_retry_a_dead_letter_and_a_requeue(bank, driver, caplog):
     consumer = consumer_on(bank, driver)
@@ -120,6 +121,7 @@ def test_batch_has_its_scope_and_its_dead_letter_callback_has_the_whole_context(
     assert seen == [("acme", None), ("acme", "request")]
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("driver", ["own", "psycopg"])
 def test_batch_holds_one_scope_when_it_is_split_and_retried(bank, driver):
     consumer = consumer_on(bank, driver)

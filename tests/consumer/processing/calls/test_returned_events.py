@@ -66,6 +66,7 @@ def test_other_return_values_are_accepted(bank, database):
     assert run(bank, consumer, records_in_the_commit, *handlers) == ["applied"] * 4
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("is_joined", [False, True])
 def test_async_handler_fails_unless_it_records(bank, is_joined):
     database = Application(bank, "asyncpg").database if is_joined else None

@@ -203,6 +203,7 @@ def test_async_jobs_do_not_need_greenlet() -> None:
     assert done.stdout == "sent\n", done.stderr
 
 
+@pytest.mark.long
 @pytest.mark.usefixtures("django_database_url")
 def test_django_connections_are_closed_as_after_a_request() -> None:
     from asgiref.sync import sync_to_async

@@ -113,6 +113,7 @@ SLOW = {
 }  # fmt: skip
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("handler", SLOW.values(), ids=SLOW.keys())
 @pytest.mark.usefixtures("late_statement_timeout")
 def test_slow_handler_times_out(handler: Any, call: CallHandler, engine: sqlalchemy.Engine) -> None:
@@ -154,6 +155,7 @@ def test_error_before_the_deadline_propagates(call: CallHandler) -> None:
         call(handler, timeout_seconds=30)
 
 
+@pytest.mark.long
 def test_a_handler_may_clean_up_when_it_is_interrupted(
     call: CallHandler, clock: HandlerClock, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -202,6 +204,7 @@ def test_uninterruptible_handler_is_overdue(
     assert names == ["handler watchdog"]
 
 
+@pytest.mark.long
 @pytest.mark.usefixtures("late_statement_timeout")
 def test_interrupted_handler_is_not_overdue(call: CallHandler) -> None:
     notified: list[int] = []
@@ -239,6 +242,7 @@ def test_forked_process_has_its_own_watchdog_and_loop(call: CallHandler, engine:
     assert balance(engine) == 3
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("slow", [spins, awaits, sleeps_in_sql, sleeps_in_async_sql])
 @pytest.mark.usefixtures("late_statement_timeout")
 def test_timeout_fails_only_its_own_event(slow: Any, engine: sqlalchemy.Engine) -> None:

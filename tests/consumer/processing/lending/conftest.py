@@ -3,25 +3,18 @@ import pytest
 from consumer.processing.lending.adapters import sqlalchemy_sessions
 from tests.consumer.processing.application import ASYNC_DRIVERS, SYNC_DRIVERS, Application
 
-#: One synchronous and one asynchronous driver. With the others, a test is `long`.
-_QUICK = ("psycopg", "asyncpg")
 
-
-def _params(*drivers):
-    return [each if each in _QUICK else pytest.param(each, marks=pytest.mark.long) for each in drivers]
-
-
-@pytest.fixture(params=_params(*SYNC_DRIVERS, *ASYNC_DRIVERS))
+@pytest.fixture(params=[*SYNC_DRIVERS, *ASYNC_DRIVERS])
 def app(request, bank):
     return Application(bank, request.param)
 
 
-@pytest.fixture(params=_params(*SYNC_DRIVERS))
+@pytest.fixture(params=SYNC_DRIVERS)
 def sync_app(request, bank):
     return Application(bank, request.param)
 
 
-@pytest.fixture(params=_params(*ASYNC_DRIVERS))
+@pytest.fixture(params=ASYNC_DRIVERS)
 def async_app(request, bank):
     return Application(bank, request.param)
 

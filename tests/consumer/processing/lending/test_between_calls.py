@@ -74,18 +74,21 @@ def run_with_failures(site):
     assert notes(site.bank, "effect ") == ["0", "2"]
 
 
+@pytest.mark.long
 def test_log_handler_commits_its_own_writes(site, caplog):
     with log_handler(lambda record: site.add_note(f"log {record.action}"), caplog):
         run_with_failures(site)
     assert notes(site.bank, "log ") == ["dead_letter", "handler_failed", "handler_failed", "retry_later"]
 
 
+@pytest.mark.long
 def test_failing_log_handler_changes_no_outcome(bank, caplog, capsys):
     with log_handler(lambda record: 1 / 0, caplog):
         run_with_failures(Application(bank, "psycopg"))
     assert capsys.readouterr().err.count("ZeroDivisionError") == 4
 
 
+@pytest.mark.long
 def test_log_handler_needs_no_second_connection(bank, caplog):
     site = Application(bank, "psycopg", pool_size=1, max_overflow=0, pool_timeout=0.01)
     with log_handler(lambda record: site.add_note(f"log {record.action}"), caplog):

@@ -58,6 +58,7 @@ def prepared_in_chain(app):
     return 2 if app.driver in ("psycopg2", "asyncpg") else 1
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("prepare_threshold", [5, None])
 def test_long_groups_share_prepared_statements_if_the_consumer_prepares_its_own(app, prepare_threshold):
     expected = prepared_in_chain(app) if prepare_threshold else 0
@@ -71,6 +72,7 @@ def test_long_groups_share_prepared_statements_if_the_consumer_prepares_its_own(
     assert counts[1] == 0  # a short group would gain nothing
 
 
+@pytest.mark.long
 def test_prepared_inserts_recognize_duplicates_and_stale_versions(app):
     stale = delivery("note", "stale", key="first", version=1)
     processor = started(app, order=Order.LATEST)
@@ -100,6 +102,7 @@ def test_a_handler_that_deallocates_statements_runs_once_and_ends_their_use(app)
     assert (max(counts[:10]), max(counts[10:])) == (prepared_in_chain(app), 0)
 
 
+@pytest.mark.long
 def test_a_failure_in_a_long_group_affects_only_its_event(app):
     def fail(event):
         if event.payload == 6:
@@ -129,6 +132,7 @@ def record_errors(monkeypatch):
     return states
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(("prepare_threshold", "expected"), [(5, 2), (None, 0)])
 def test_lone_events_share_prepared_statements_if_the_consumer_prepares_its_own(app, prepare_threshold, expected):
     counts = []
@@ -137,6 +141,7 @@ def test_lone_events_share_prepared_statements_if_the_consumer_prepares_its_own(
     assert (counts[1], counts[-1]) == (0, expected)
 
 
+@pytest.mark.long
 def test_a_group_plans_no_insert_once_its_connection_has_prepared_them(app):
     executions = []
 
@@ -152,6 +157,7 @@ def test_a_group_plans_no_insert_once_its_connection_has_prepared_them(app):
     assert executions == [before + 1 + number for number in NUMBERS]
 
 
+@pytest.mark.long
 def test_a_group_runs_once_if_its_first_handler_deallocates_the_connections_statements(app):
     calls = []
 
@@ -170,6 +176,7 @@ def test_a_group_runs_once_if_its_first_handler_deallocates_the_connections_stat
     assert len(app.bank.notes) == 1 + 2 * len(NUMBERS)
 
 
+@pytest.mark.long
 def test_lone_event_starts_again_once_if_its_statement_was_deallocated(app, monkeypatch):
     def deallocate(event):
         if event.payload >= 6:
@@ -183,6 +190,7 @@ def test_lone_event_starts_again_once_if_its_statement_was_deallocated(app, monk
     assert (list(map(int, app.bank.notes)), states) == (numbers, ["26000"])
 
 
+@pytest.mark.long
 def test_lone_events_prepare_again_after_a_rollback(app, monkeypatch):
     def fail(event):
         if event.payload == 8:  # psycopg has prepared the handler's statement, so its rollback deallocates all

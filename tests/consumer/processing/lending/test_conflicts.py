@@ -59,6 +59,7 @@ def test_wrapped_conflict_runs_the_event_again(app, bank, wrap):
     assert bank.notes == ["reserved"]
 
 
+@pytest.mark.long
 def test_lasting_conflict_uses_no_attempt(app, bank):
     assert run_with_conflicts(app, with_tenacity, 100) == ["retry"]
     assert bank.column("SELECT attempts FROM message_failures") == [0]

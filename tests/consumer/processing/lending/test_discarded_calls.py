@@ -137,6 +137,7 @@ def test_two_binds_of_the_events_transaction_are_one_database(sync_app, bank):
     assert sync_app.run(handle) == ["applied"]
 
 
+@pytest.mark.long
 def test_handler_that_saves_its_row_in_another_database_records_nothing(sync_app, bank, other_databases):
     other = create_engine(dialect(other_databases()), poolclass=NullPool)
     Note.metadata.create_all(other)

@@ -52,6 +52,7 @@ def fail_then_succeed(bank, work):
     assert (connection.get_autocommit(), connection.in_atomic_block) == (True, False)
 
 
+@pytest.mark.long
 def test_durable_block_records_an_event(bank):
     def work():
         with transaction.atomic(durable=True):
@@ -64,6 +65,7 @@ def test_durable_block_records_an_event(bank):
     assert bank.column("SELECT type FROM outbox") == ["kept"]
 
 
+@pytest.mark.long
 def test_closing_the_connection_does_not_leave_the_transaction(bank):
     def forget():  # as django-tenants does after migrating a new schema
         connection.close()
@@ -93,6 +95,7 @@ def test_iterator_survives_caught_errors(bank):
     assert customers(bank) == ["a", "aa", "b", "bb", "c", "cc"]
 
 
+@pytest.mark.long
 def test_on_commit_sees_the_connections_state_of_its_commit(bank):
     seen = []
 
@@ -109,6 +112,7 @@ def test_on_commit_sees_the_connections_state_of_its_commit(bank):
     assert not hasattr(connection, "tenant")
 
 
+@pytest.mark.long
 def test_atomic_block_left_open_fails_by_name(bank):
     def leave_open(event):
         transaction.atomic().__enter__()
@@ -119,12 +123,14 @@ def test_atomic_block_left_open_fails_by_name(bank):
     assert customers(bank) == ["next"]
 
 
+@pytest.mark.long
 def test_session_is_djangos_connection(bank):
     seen = []
     assert run(bank, new_consumer(), lambda event, session: seen.append(session)) == ["applied"]
     assert seen == [connections["default"]]
 
 
+@pytest.mark.long
 def test_separate_transaction(bank, monkeypatch):
     monkeypatch.setattr(database, "SEPARATE_LOCK_SECONDS", 0.05)
 
@@ -138,6 +144,7 @@ def test_separate_transaction(bank, monkeypatch):
     assert (customers(bank), bank.failures) == (["audit"], [("HandlerMisuse", 1)])
 
 
+@pytest.mark.long
 def test_async_orm(bank):
     threads = []
 
@@ -151,6 +158,7 @@ def test_async_orm(bank):
     assert threads == [(threading.current_thread(), "c")]
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("is_async", [False, True])
 @pytest.mark.usefixtures("late_statement_timeout")
 def test_timeout_in_a_statement(bank, clock, is_async):
@@ -167,6 +175,7 @@ def test_timeout_in_a_statement(bank, clock, is_async):
     assert (customers(bank), bank.failures) == ([], [("HandlerTimeout", 1)])
 
 
+@pytest.mark.long
 def test_rehearsal_inside_a_test_cases_transaction(bank):
     consumer, mails = new_consumer(), []
 
@@ -187,6 +196,7 @@ def test_rehearsal_inside_a_test_cases_transaction(bank):
     assert (mails, [event.type for event in result.recorded], customers(bank)) == (["good"], ["good"], [])
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("error", [psycopg.errors.ConnectionTimeout, psycopg.OperationalError])
 def test_role_is_kept_after_a_brief_outage(monkeypatch, error):
     errors = [error]
@@ -202,6 +212,7 @@ def test_role_is_kept_after_a_brief_outage(monkeypatch, error):
         assert "role=owner" in DjangoDatabase("default").url()
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(("robust", "expected"), [(False, ["next transaction"]), (True, ["later", "next transaction"])])
 def test_callbacks_after_one_that_fails(bank, robust, expected):
     called = []
@@ -217,6 +228,7 @@ def test_callbacks_after_one_that_fails(bank, robust, expected):
     assert called == expected
 
 
+@pytest.mark.long
 def test_handler_that_expects_a_sqlalchemy_session_is_refused(bank):
     def credit(event, session: Session):
         pass

@@ -97,12 +97,14 @@ def executing(statement):
     return lambda event: execute(statement) and None
 
 
+@pytest.mark.long
 def test_state_does_not_reach_the_next_event(site):
     statements = RESET_IN_PLACE + NEED_CLOSING
     states, _ = around_each(site, new_consumer(), map(executing, statements))
     assert dict(zip(statements, states[1:], strict=True)) == dict.fromkeys(statements, states[0])
 
 
+@pytest.mark.long
 def test_connection_is_kept_unless_only_closing_restores_it(site):
     states, processes = around_each(site, new_consumer(), map(executing, SET_NOTHING + RESET_IN_PLACE))
     assert len(set(states)) == len(set(processes)) == 1

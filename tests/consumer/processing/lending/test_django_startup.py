@@ -109,6 +109,7 @@ def test_consumer_that_cannot_lose_atomicity_in_silence_is_accepted(bank, create
     start(bank, create(bank))
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(("database", "expected"), [(None, ["database-missing"]), ("default", [])])
 def test_doctor_lists_the_refusal(bank, redis_url, prefix, database, expected):
     settings = ConsumerSettings(database_url=bank.url, redis_url=redis_url, key_prefix=prefix)

@@ -199,6 +199,7 @@ def test_savepoint_rollback_keeps_earlier_events(
     assert (seen, database.one("SELECT count(*) FROM public.accounts")) == ([1], 2)
 
 
+@pytest.mark.long
 def test_orm_row_count_check_fails_the_event(database: Database, engine: sqlalchemy.Engine) -> None:
     """A trigger suppresses the update of account C."""
 

@@ -364,6 +364,7 @@ def consume(bank, consumer, count, **options):
         eventually(lambda: (worker.run_once(), len(bank.notes) == count)[1])
 
 
+@pytest.mark.long
 def test_concurrent_handlers_have_their_own_transactions(sync_app, bank):
     consumer, together = sync_app.consumer(), threading.Barrier(4, timeout=30)
 

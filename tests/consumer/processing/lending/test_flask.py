@@ -137,6 +137,7 @@ def test_db_without_an_app(bank, consumer):
         run(bank, consumer, lambda event: None)
 
 
+@pytest.mark.long
 def test_workers_and_views_in_other_threads_have_their_own_sessions(bank, db, consumer, web):
     together = threading.Barrier(3, timeout=60)
 
@@ -205,6 +206,7 @@ HARMLESS = [
 ]
 
 
+@pytest.mark.long
 def test_uncommitted_work_fails_the_event_of_a_consumer_without_database(bank, db, web):
     """In a context that the application has pushed, nothing would ever commit it."""
 

@@ -1,6 +1,7 @@
 """HSTORE values are dictionaries on every connection of the consumer's engine."""
 
 import psycopg
+import pytest
 from psycopg.adapt import AdaptersMap
 from psycopg.types.json import JsonbDumper
 from sqlalchemy import literal, select, text
@@ -32,6 +33,7 @@ def test_handlers_get_dictionaries_on_further_and_replaced_connections(bank):
     assert seen == [(FLAGS, FLAGS)] * 3
 
 
+@pytest.mark.long
 def test_async_handlers_get_dictionaries(bank):
     bank.connection.execute("CREATE EXTENSION hstore")
     seen = []

@@ -98,6 +98,7 @@ async def async_handler(event):
     pass
 
 
+@pytest.mark.long
 @pytest.mark.usefixtures("django_database_url")
 @pytest.mark.parametrize("handler", [lambda event: None, async_handler], ids=["sync", "async"])
 def test_django_starts_only_if_atomic_blocks_join(bank, monkeypatch, caplog, handler):

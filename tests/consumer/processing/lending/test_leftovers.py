@@ -260,6 +260,7 @@ def test_thread_is_refused_only_the_consumers_database(sync_app, bank, pool, cap
     assert warnings(caplog) == 1
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("library", ["sqlalchemy", "django"])
 def test_delay_is_refused_after_a_failure(bank, pool, request, caplog, library):
     if library == "django":
@@ -284,6 +285,7 @@ def test_delay_is_refused_after_a_failure(bank, pool, request, caplog, library):
     assert warnings(caplog) == 1
 
 
+@pytest.mark.long
 @pytest.mark.usefixtures("django_database_url")
 @pytest.mark.parametrize("commits", [True, False])
 def test_async_orm_after_the_attempt(bank, tracer, caplog, commits):
@@ -304,6 +306,7 @@ def test_async_orm_after_the_attempt(bank, tracer, caplog, commits):
     assert warnings(caplog) == commits
 
 
+@pytest.mark.long
 @pytest.mark.usefixtures("django_database_url")
 def test_async_orm_writes_nothing_while_the_attempt_is_ending(bank, tracer):
     async def work():
@@ -346,6 +349,7 @@ def test_leftover_is_refused_unless_the_commit_is_confirmed(bank, monkeypatch, o
         contexts[0].run(app.add_note, "late")
 
 
+@pytest.mark.long
 def test_forked_child_does_not_inherit_a_failed_attempt(bank):
     def fork():
         child = os.fork()

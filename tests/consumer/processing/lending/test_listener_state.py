@@ -152,7 +152,7 @@ def seeds(quick):
     return [range(quick), pytest.param(range(quick, 100), marks=pytest.mark.extended)]
 
 
-@pytest.fixture(params=["psycopg", pytest.param("asyncpg", marks=pytest.mark.long)])
+@pytest.fixture(params=["psycopg", "asyncpg"])
 def app(request, bank):
     return Application(bank, request.param)
 

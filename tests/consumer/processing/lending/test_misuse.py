@@ -338,6 +338,7 @@ def pipeline_and_leave(event: Envelope, connection: Any) -> None:
     left.append(pipeline)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("handler", "outcome"),
     [

@@ -41,6 +41,7 @@ def execute(wrapper, statement):
         cursor.execute(statement)
 
 
+@pytest.mark.long
 def test_write_through_an_alias_is_refused(bank, consumer, second):
     bank.connection.execute(ROUTINES)
     second.ensure_connection()  # before the worker starts
@@ -151,6 +152,7 @@ def test_commit_callback_and_separate_transaction_are_not_refused(bank, second):
     assert (run(bank, new_consumer(), handle), bank.notes) == (["applied"], ["other"] * 2)
 
 
+@pytest.mark.long
 def test_separate_transaction_does_not_wait_for_the_event_forever(bank, second, monkeypatch):
     monkeypatch.setattr(database, "SEPARATE_LOCK_SECONDS", 0.05)
 

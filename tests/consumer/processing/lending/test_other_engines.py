@@ -48,6 +48,7 @@ def assert_refused(bank, outcomes):
     assert all("another connection" in each for each in bank.column("SELECT error FROM message_failures"))
 
 
+@pytest.mark.long
 @modes
 def test_write_is_refused(app, bank, isolation):
     bank.connection.execute(ROUTINES)
@@ -89,6 +90,7 @@ def test_error_names_the_table_and_both_remedies(sync_app, bank):
     assert all(part in error(bank) for part in ("(notes)", "Consumer(database=…)", "separate_transaction()"))
 
 
+@pytest.mark.long
 @modes
 def test_script_that_commits_is_refused(sync_app, bank, isolation):
     other = second_engine(sync_app, isolation)
@@ -96,6 +98,7 @@ def test_script_that_commits_is_refused(sync_app, bank, isolation):
     assert_refused(bank, sync_app.run(*(committing(other, each) for each in scripts)))
 
 
+@pytest.mark.long
 def test_procedure_that_commits_is_refused(app, bank):
     bank.connection.execute(ROUTINES)
     assert_refused(bank, app.run(committing(second_engine(app, "AUTOCOMMIT"), "CALL add_and_commit()")))
@@ -111,6 +114,7 @@ def test_two_phase_commit_is_refused(sync_app, bank):
     assert_refused(bank, sync_app.run(handle))
 
 
+@pytest.mark.long
 def test_connection_from_before_the_call_is_refused(sync_app, bank):
     def handle(event):
         early.execute(text(INSERT))
@@ -133,6 +137,7 @@ def test_thread_with_the_handlers_context_is_refused(async_app, bank):
     assert_refused(bank, run(bank, async_app.consumer(), handle))
 
 
+@pytest.mark.long
 def test_recording_on_another_engine_is_refused(sync_app, bank):
     other = second_engine(sync_app)
     mail = Consumer("mail", queues=["mail"], database=scoped_session(sessionmaker(other)))
@@ -162,6 +167,7 @@ def test_rehearsal_refuses_it_too(app, bank):
     assert bank.notes == []
 
 
+@pytest.mark.long
 @modes
 def test_work_that_writes_nothing_is_not_refused(app, bank, isolation):
     other = second_engine(app, isolation)

@@ -42,6 +42,7 @@ def test_commit_on_the_sessions_engine_is_refused_before_an_external_call(bank, 
     assert "separate_transaction" in error(bank)
 
 
+@pytest.mark.long
 def test_commit_on_an_async_sessions_engine_is_refused(bank):
     async def pay(event, session):
         async with AsyncEngine((await session.connection()).sync_connection.engine).begin() as separate:
@@ -120,6 +121,7 @@ def test_session_joins_in_a_thread_that_lacks_the_handlers_context(bank, has_dat
     assert bank.notes == ["1"]
 
 
+@pytest.mark.long
 def test_closing_the_session_fails_the_attempt_only_if_it_would_lose_writes(bank):
     def closing(*steps):
         def handle(event, session):
@@ -146,6 +148,7 @@ def test_closing_the_session_fails_the_attempt_only_if_it_would_lose_writes(bank
     assert (bank.notes, bank.failures) == (["written"] * 2, [("HandlerMisuse", 1)] * 3)
 
 
+@pytest.mark.long
 def test_rehearsal_refuses_a_write_through_the_applications_sessionmaker(bank):
     application = Application(bank, "psycopg")
     app = consumer()

@@ -46,6 +46,7 @@ def observe(connection, seed):
     return seen
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("level", ["READ COMMITTED", "AUTOCOMMIT"])
 @pytest.mark.parametrize("driver", ["psycopg", "psycopg2", "psycopg_async"])
 @pytest.mark.parametrize("seeds", [10, pytest.param(200, marks=pytest.mark.extended)])

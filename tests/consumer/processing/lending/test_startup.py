@@ -76,6 +76,7 @@ def test_handler_without_a_session_on_the_consumers_own_connection(bank):
     assert bank.run(lambda event: None, is_async) == ["applied"] * 2
 
 
+@pytest.mark.long
 def test_sessionmaker_may_be_configured_in_the_lifespan(bank):
     app = Application(bank, "psycopg2")
     app.Session.configure(bind=None)
@@ -112,6 +113,7 @@ def test_async_handler_with_a_sync_database(sync_app, bank):
         start(bank, consumer)
 
 
+@pytest.mark.long
 def test_another_database(app, bank, empty_database_url):
     with pytest.raises(SettingsError, match="DATABASE_URL") as raised:
         start(bank, noting(Application(bank, app.driver, empty_database_url)))

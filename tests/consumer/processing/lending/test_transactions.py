@@ -212,6 +212,7 @@ def test_failures_do_not_log_payloads(
     assert all("S3cr3t" not in record.getMessage() for record in caplog.records)
 
 
+@pytest.mark.long
 def test_deliveries_deleted_while_pending_are_counted(database: Database, start: Callable[..., Worker]) -> None:
     """Covers the counting, which needs no Redis server."""
     transport, seen = MemoryTransport(), list[Measurement]()

@@ -50,6 +50,7 @@ async def note_async(event, session):
     await session.execute(ADD_NOTE, {"body": str(event.payload)})
 
 
+@pytest.mark.long
 def test_annotation_chooses_the_session_class(bank, consumer):
     seen = []
 
@@ -190,6 +191,7 @@ def test_local_settings_outlast_a_commit_until_the_event_ends(bank, consumer, ra
     assert bank.notes == ["a" if ending == "commit" else "", ""]
 
 
+@pytest.mark.long
 def test_sync_and_async_handlers_keep_their_order_in_one_fetch(bank, consumer):
     def fail(event, session):
         note(event, session)
@@ -207,6 +209,7 @@ def test_sync_and_async_handlers_keep_their_order_in_one_fetch(bank, consumer):
     assert bank.notes == ["0", "1", "2", "4", "5", "7"]
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("is_callback_async", [False, True])
 def test_on_dead_may_be_of_the_other_kind(bank, consumer, is_callback_async):
     def reject(event, session):
@@ -232,6 +235,7 @@ def test_on_dead_may_be_of_the_other_kind(bank, consumer, is_callback_async):
     assert sorted(bank.notes) == ["0", "2", "rejected"]
 
 
+@pytest.mark.long
 def test_concurrent_workers_mix_both_kinds(bank, consumer):
     together = threading.Barrier(4, timeout=30)
 
@@ -291,6 +295,7 @@ def test_both_kinds_on_the_applications_event_loop(bank, consumer, redis_url, pr
     assert bank.notes == ["0", "1", "2", "3"]
 
 
+@pytest.mark.long
 def test_separate_transaction_survives_the_failure(bank, consumer):
     def audit(event, session):
         session.execute(ADD_NOTE, {"body": "undone"})

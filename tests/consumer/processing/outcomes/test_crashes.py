@@ -50,6 +50,7 @@ def test_event_over_max_deliveries_is_dead_lettered(database: Database, engine: 
     assert database.processed == {"applied": 1, "dead": 1}
 
 
+@pytest.mark.long
 def test_crashes_during_retries_are_counted(database: Database, engine: sqlalchemy.Engine) -> None:
     handler = FailingHandler(ValueError())
     processor = Processor(fails(handler), engine, limits=ProcessingLimits(max_deliveries=3))
@@ -131,6 +132,7 @@ def test_outage_is_not_counted(database: Database, engine: sqlalchemy.Engine, mo
     assert processor.process(leased) == [DEAD]
 
 
+@pytest.mark.long
 def test_requeued_copies_without_an_event_id_are_applied_once(database: Database, engine: sqlalchemy.Engine) -> None:
     """Dead letters that an older version could not decode have no event id. The third row has an unpaired field."""
     handler = FailingHandler(ValueError())

@@ -174,6 +174,7 @@ def raises(state: str) -> Callable[[Envelope, Any], None]:
     return handler
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("state", ["25006", "53100", "53200", "55P03", "57P01", "58030"])
 def test_server_errors_do_not_count_against_events(state: str, database: Database, engine: sqlalchemy.Engine) -> None:
     assert Processor(bad(raises(state)), engine).process(three()) == [APPLIED, RETRY, APPLIED]

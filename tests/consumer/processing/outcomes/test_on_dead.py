@@ -119,6 +119,7 @@ FAULTS: dict[str, Callable[[Any], object]] = {
 }
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("fault", FAULTS)
 def test_failing_callback_keeps_the_dead_letter(bank: Bank, caplog: pytest.LogCaptureFixture, fault: str) -> None:
     calls: list[Any] = []
@@ -137,6 +138,7 @@ def test_failing_callback_keeps_the_dead_letter(bank: Bank, caplog: pytest.LogCa
     assert "on_dead_failed" in actions(caplog)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("supervised", [True, False])
 @pytest.mark.parametrize("crashes", [1, MAX_CALLBACK_STARTS])
 def test_crashes_in_the_callback(bank: Bank, caplog: pytest.LogCaptureFixture, crashes: int, supervised: bool) -> None:
@@ -186,6 +188,7 @@ def test_wrapper_surrounds_the_callback(wrapper_first: bool) -> None:
     assert steps == ["before", "callback", "after"]
 
 
+@pytest.mark.long
 def test_oversized_event_has_no_payload(bank: Bank, monkeypatch: pytest.MonkeyPatch) -> None:
     for module in (dead_letters, policy):
         monkeypatch.setattr(module, "MAX_EVENT_BYTES", 1000)

@@ -102,6 +102,7 @@ def test_unknown_type_is_logged_once(
     assert not caplog.records
 
 
+@pytest.mark.long
 def test_ignoring_a_type_releases_its_parked_events(database, engine, start):
     assert Processor(wallet(), engine).process(deliveries(entry("B"))) == [PARKED]
     newer = wallet()
@@ -140,6 +141,7 @@ def applied(database: Database) -> list[int]:
     return [int(n) for n in database.all("SELECT amount FROM public.effects ORDER BY ctid")]
 
 
+@pytest.mark.long
 def test_next_orders_versions_across_event_types(database: Database, engine: sqlalchemy.Engine) -> None:
     processor = Processor(sequence(SequenceHandler()), engine)
     batch = deliveries(step(2, "closed"), step(4, "closed"), step(1), step(1, key="B"))
@@ -156,6 +158,7 @@ def test_next_orders_versions_across_event_types(database: Database, engine: sql
     ]  # another topic, another sequence
 
 
+@pytest.mark.long
 def test_next_wakes_only_consecutive_versions(database: Database, engine: sqlalchemy.Engine) -> None:
     processor = Processor(sequence(SequenceHandler()), engine)
     early = [2, 3, 4, 6, 7]
@@ -181,6 +184,7 @@ def test_next_waits_for_a_failing_version(database: Database, engine: sqlalchemy
     assert database.waiting == {}
 
 
+@pytest.mark.long
 def test_a_gap_that_does_not_close_ends_in_dead_letters(database: Database, engine: sqlalchemy.Engine) -> None:
     processor = Processor(sequence(SequenceHandler()), engine, limits=ProcessingLimits(gap_seconds=0.2))
     assert processor.process(deliveries(step(1), step(3))) == [APPLIED, PARKED]
@@ -221,6 +225,7 @@ def test_idle_sequence_survives_retention(database: Database, engine: sqlalchemy
     assert processor.process(deliveries(step(3, "closed"), first=9)) == [APPLIED]
 
 
+@pytest.mark.long
 def test_old_dead_letter_does_not_overwrite_a_newer_version(database: Database, engine: sqlalchemy.Engine) -> None:
     """A key's version is retained while the key has dead letters."""
     handler = FailingHandler(Reject("no"))

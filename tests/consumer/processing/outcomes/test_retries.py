@@ -55,6 +55,7 @@ from tests.support.wallet import (
 )
 
 
+@pytest.mark.long
 def test_failing_handler_gets_the_configured_attempts(
     database: Database, engine: sqlalchemy.Engine, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -93,6 +94,7 @@ class Odd(Exception):
         raise TypeError
 
 
+@pytest.mark.long
 def test_unusual_chained_errors_do_not_stop_the_worker(database: Database, engine: sqlalchemy.Engine) -> None:
     consumer, transport = wallet(), MemoryTransport()
 
@@ -278,6 +280,7 @@ def test_invalid_policy_is_rejected(arguments: dict[str, Any], message: str) -> 
         wallet().on("bad", retry=3)  # type: ignore[arg-type]
 
 
+@pytest.mark.long
 def test_backoff_doubles_on_the_database_clock(database: Database, engine: sqlalchemy.Engine) -> None:
     retry = Retry(attempts=100, first_seconds=10, longest_seconds=60)
     processor = Processor(fails(FailingHandler(ValueError()), retry), engine)
@@ -326,6 +329,7 @@ def test_retry_runs_once_when_due_across_processes(database: Database, start: Ca
     assert all(later - earlier >= 0.3 for earlier, later in itertools.pairwise(started))
 
 
+@pytest.mark.long
 def test_retries_do_not_need_redis(database: Database, start: Callable[..., Worker]) -> None:
     transport = MemoryTransport()
     handler = FailingHandler(ValueError())

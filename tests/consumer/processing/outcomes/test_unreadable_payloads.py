@@ -82,6 +82,7 @@ def test_newer_worker_applies_the_event(fleet, database, options):
     assert (database.waiting, database.dead, database.processed) == ({}, [], {"applied": 3})
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("order", [Order.KEY, Order.NEXT])
 def test_key_keeps_its_order(fleet, database, order):
     old = fleet.start("paid", "sent", order=order)
@@ -108,6 +109,7 @@ def test_without_another_payload_type_it_is_dead_lettered_at_once(fleet, databas
     assert "consumer dead requeue ledger --reason payload" in caplog.text
 
 
+@pytest.mark.long
 def test_each_payload_type_gets_one_attempt(fleet, database):
     first, replica = fleet.start("paid"), fleet.start("paid")
     second, third = fleet.start("paid", "sent"), fleet.start("paid", "refunded")
@@ -119,6 +121,7 @@ def test_each_payload_type_gets_one_attempt(fleet, database):
     assert (database.waiting, database.dead) == ({}, ["payload"])
 
 
+@pytest.mark.long
 def test_event_is_dead_lettered_when_the_newer_worker_has_gone(fleet, database):
     def pass_a_minute():
         database.connection.execute("UPDATE message_failures SET last_failed_at = now() - interval '1 minute'")

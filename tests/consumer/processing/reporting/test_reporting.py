@@ -112,6 +112,7 @@ def test_summary_of_one_failure_is_singular(caplog: pytest.LogCaptureFixture) ->
     assert " 1 more time " in caplog.text
 
 
+@pytest.mark.long
 def test_one_debug_line_for_each_batch(
     database: Database, start: Callable[..., Worker], caplog: pytest.LogCaptureFixture
 ) -> None:

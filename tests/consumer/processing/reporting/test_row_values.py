@@ -188,6 +188,7 @@ def test_translated_messages(state: str, message: str, expected: str) -> None:
     assert SafeError(chained(error, f"failed: {error}")).summary() == f"RuntimeError: failed: {expected}"
 
 
+@pytest.mark.long
 def test_descriptions_are_bounded() -> None:
     first = error = ValueError("x" * 100_000)
     for _ in range(5000):

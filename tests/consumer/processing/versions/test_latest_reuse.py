@@ -42,6 +42,7 @@ def test_deletion_with_the_version_of_the_last_save_is_applied_only_by_force(cat
     assert catalog.reported_keys == []
 
 
+@pytest.mark.long
 @both_scopes
 def test_key_continues_from_the_forced_version(catalog, options):
     catalog.deploy(options)
@@ -53,6 +54,7 @@ def test_key_continues_from_the_forced_version(catalog, options):
     assert (catalog.database.dead, catalog.reported_keys) == ([], [])
 
 
+@pytest.mark.long
 def test_force_spares_the_version_of_an_independent_type(catalog):
     catalog.deploy(SHARED)
     catalog.consumer.on("rated", **PER_TYPE)(catalog.handle)
@@ -62,6 +64,7 @@ def test_force_spares_the_version_of_an_independent_type(catalog):
     assert catalog.deliver(late) == ["stale"]
 
 
+@pytest.mark.long
 def test_force_leaves_the_keys_sequence_alone(catalog):
     catalog.deploy(PER_TYPE, types=["updated"])
     catalog.consumer.on("step", **NEXT)(catalog.handle)
@@ -70,6 +73,7 @@ def test_force_leaves_the_keys_sequence_alone(catalog):
     assert catalog.deliver(change(3, "step")) == ["applied"]
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("later", [{"version": 6}, {"version": 5, "payload": STATE}], ids=["higher", "same_state"])
 def test_force_does_not_overwrite_a_later_event(catalog, later):
     catalog.deploy(SHARED)
@@ -79,6 +83,7 @@ def test_force_does_not_overwrite_a_later_event(catalog, later):
     assert force(catalog) == ["stale"]
 
 
+@pytest.mark.long
 def test_force_waits_for_an_earlier_event_and_survives_a_failure(catalog):
     catalog.deploy(SHARED)
     catalog.deliver(change(4))
@@ -199,6 +204,7 @@ def test_digest_that_an_older_worker_left_behind_matches_nothing(catalog):
     assert catalog.deliver(change(2, payload=STATE)) == ["dead"]
 
 
+@pytest.mark.long
 def test_retry_from_a_producer_with_a_fast_clock_is_late(catalog):
     catalog.deploy(SHARED)
     for key, order in zip("ab", itertools.permutations((0, 1)), strict=True):

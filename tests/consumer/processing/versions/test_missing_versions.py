@@ -22,6 +22,7 @@ def run_until(worker, condition):
     eventually(step)
 
 
+@pytest.mark.long
 def test_ignored_type_counts_as_a_step_when_asked(catalog, caplog):
     catalog.deploy(NEXT)
     catalog.consumer.ignore("renamed", order=Order.NEXT)
@@ -71,6 +72,7 @@ def test_ignore_refuses_an_order_that_it_cannot_keep(source, order):
         Consumer("audit", **{source: ["customers"]}).ignore("renamed", order=order)
 
 
+@pytest.mark.long
 def test_report_names_the_awaited_version_and_the_usual_causes(catalog):
     catalog.deploy(NEXT)
     catalog.deliver(change(1), change(4))
@@ -96,6 +98,7 @@ def test_overdue_successors_wait_for_a_requeued_predecessor(catalog):
     assert catalog.applied == [41, 42, 43]
 
 
+@pytest.mark.long
 def test_overdue_successor_waits_for_a_woken_predecessor(catalog):
     catalog.deploy(NEXT)
     first = change(1)
@@ -105,6 +108,7 @@ def test_overdue_successor_waits_for_a_woken_predecessor(catalog):
     assert catalog.run_due() == ["parked", "applied", "applied"]
 
 
+@pytest.mark.long
 def test_events_behind_one_missing_version_all_time_out(catalog):
     catalog.deploy(NEXT)
     catalog.deliver(change(2), change(3))
@@ -155,6 +159,7 @@ def test_switch_to_key_order_keeps_the_place_of_an_event_that_timed_out(catalog,
     assert catalog.applied == [41, 42]
 
 
+@pytest.mark.long
 def test_switch_to_latest_releases_only_the_types_that_left_the_sequence(catalog, start):
     catalog.deploy(NEXT)
     catalog.deliver(change(41), change(42, "deleted"))

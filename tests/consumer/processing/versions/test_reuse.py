@@ -98,6 +98,7 @@ def test_reuse_within_one_batch_is_reported(catalog):
     assert reported(catalog) == {"lamp"}
 
 
+@pytest.mark.long
 def test_latest_logs_counts_and_shows_an_overwritten_event_until_a_later_event_is_applied(catalog, start, caplog):
     def problems():
         status = stored_consumers(catalog.database.connection, "public")["ledger"]
@@ -151,6 +152,7 @@ def test_next_dead_letters_a_used_version_that_was_recorded_first(catalog):
     assert catalog.deliver(from_other_outbox) == ["dead"]
 
 
+@pytest.mark.long
 def test_parked_events_with_one_version_are_both_woken(catalog):
     catalog.deploy(NEXT)
     first, *others = life(1, 2, 2)
@@ -172,6 +174,7 @@ def test_only_a_restart_applies_the_events_of_a_recreated_key(catalog):
     assert catalog.database.dead == []
 
 
+@pytest.mark.long
 def test_restart_does_not_overwrite_a_later_event(catalog):
     catalog.deploy(NEXT)
     catalog.deliver(*life(1, 2, 1, 2, 3))
@@ -181,6 +184,7 @@ def test_restart_does_not_overwrite_a_later_event(catalog):
     assert catalog.deliver(change(4)) == ["applied"]
 
 
+@pytest.mark.long
 def test_restart_waits_for_the_rest_of_the_earlier_sequence(catalog):
     catalog.deploy(NEXT)
     catalog.deliver(change(1))
@@ -201,6 +205,7 @@ def test_restart_skips_a_key_whose_handler_is_running(catalog):
         assert catalog.requeue(restart_sequence=True).kept == {"busy": 1}
 
 
+@pytest.mark.long
 def test_restart_waits_for_a_dead_letter_of_the_earlier_sequence(catalog):
     catalog.deploy(NEXT, types=["updated"])
     catalog.deliver(change(1), change(2, "deleted"), change(1))

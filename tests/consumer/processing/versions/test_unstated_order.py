@@ -41,6 +41,7 @@ def test_status_fails_and_names_the_remedy(catalog):
     assert "order=Order.ANY" in problem.do
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("options", "expected"), [({"order": Order.ANY}, [1, 3, 2]), (SHARED, [1, 2, 3]), (NEXT, [1, 2, 3])], ids=str
 )
@@ -54,6 +55,7 @@ def test_parked_events_run_after_the_deployment(catalog, start, options, expecte
     assert catalog.database.dead == []
 
 
+@pytest.mark.long
 def test_key_order_runs_them_in_the_order_of_the_stream_and_before_new_events(catalog, start):
     catalog.deploy({})
     history = [change(8), change(9, "deleted"), change(1)]  # the key was created again
@@ -86,6 +88,7 @@ def test_release_waits_for_that_of_another_worker_which_may_still_roll_back(cata
     assert database.one("SELECT count(*) FROM consumer_key_backlog") == 1
 
 
+@pytest.mark.long
 def test_worker_releases_only_the_types_that_no_longer_need_an_order(catalog, start):
     catalog.deploy({})
     catalog.deliver(change(1), change(2, "deleted"))

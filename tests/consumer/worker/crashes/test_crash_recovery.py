@@ -105,6 +105,7 @@ def test_crash_counts_only_against_the_running_delivery(scenario):
     assert scenario.resume(worker) == [{0: 1, 2: 1}]
 
 
+@pytest.mark.long
 def test_delivery_committed_before_a_crash_is_only_acknowledged(scenario):
     first = scenario.deliveries[0]
     assert scenario.processor.process([first]) == [Outcome.APPLIED]
@@ -113,6 +114,7 @@ def test_delivery_committed_before_a_crash_is_only_acknowledged(scenario):
     assert scenario.resume(worker) == [{1: 1, 2: 1}]
 
 
+@pytest.mark.long
 def test_recovery_skips_deliveries_reclaimed_by_other_workers(scenario):
     (taken,) = scenario.transport.claim("ledger", "quick", TOPIC, 0, 1).deliveries
     scenario.recover(scenario.crash_record(taken))
@@ -120,6 +122,7 @@ def test_recovery_skips_deliveries_reclaimed_by_other_workers(scenario):
     assert scenario.owners() == {0: ("quick", 2), 1: ("replacement-1", 1), 2: ("replacement-1", 1)}
 
 
+@pytest.mark.long
 def test_recovery_is_repeated_while_a_row_is_locked(scenario):
     """The lock may belong to the crashed worker's lingering session, or to a worker that reclaimed the delivery."""
     first = scenario.deliveries[0]
@@ -136,6 +139,7 @@ def test_recovery_is_repeated_while_a_row_is_locked(scenario):
     assert (scenario.rows(), list(scenario.owners())) == ([("failed", 1, 1)], [1, 2])
 
 
+@pytest.mark.long
 def test_crash_in_a_batch_makes_all_its_deliveries_suspects(scenario):
     worker = scenario.recover(scenario.crash_record(*scenario.deliveries[:2]))
     assert scenario.rows() == []
@@ -143,6 +147,7 @@ def test_crash_in_a_batch_makes_all_its_deliveries_suspects(scenario):
     assert scenario.resume(worker) == [{2: 1}, {0: 2}, {1: 2}]
 
 
+@pytest.mark.long
 def test_deliveries_recovered_before_an_error_are_processed(database_url: str, start: Callable[..., Worker]) -> None:
     """The second stream fails after Redis has transferred the deliveries of the first."""
 
@@ -169,6 +174,7 @@ def test_deliveries_recovered_before_an_error_are_processed(database_url: str, s
     assert transport.pending("ledger", "first") == transport.pending("ledger", "second") == 0
 
 
+@pytest.mark.long
 def test_unexplained_crash_increments_every_delivery_count(scenario):
     assert scenario.resume(scenario.recover(CrashRecord("dead"))) == [{0: 2, 1: 2, 2: 2}]
 
@@ -204,6 +210,7 @@ def test_crash_counts_against_the_running_retry_and_releases_the_rest(scenario: 
     assert scenario.connection.execute("SELECT * FROM message_failures ORDER BY id").fetchall() == stored, "idempotent"
 
 
+@pytest.mark.long
 def test_recovery_skips_retries_finished_or_leased_by_other_workers(scenario: CrashScenario) -> None:
     token, ids = leased(scenario)
     scenario.connection.execute("DELETE FROM message_failures WHERE id = %s", (ids[0],))
@@ -213,6 +220,7 @@ def test_recovery_skips_retries_finished_or_leased_by_other_workers(scenario: Cr
     assert found == [(ids[1], 1), (ids[2], 0)]
 
 
+@pytest.mark.long
 def test_fifth_crash_dead_letters_the_event(scenario: CrashScenario) -> None:
     token, ids = leased(scenario)
     scenario.connection.execute("UPDATE message_failures SET starts = 5 WHERE id = %s", (ids[0],))

@@ -91,6 +91,7 @@ def test_crashing_event_is_isolated_after_two_deliveries(
     assert database.effects == 5  # new events still precede the suspect
 
 
+@pytest.mark.long
 def test_suspects_run_in_isolation_and_are_acknowledged_individually(
     database: Database, start: Callable[..., Worker]
 ) -> None:
@@ -141,6 +142,7 @@ def test_suspects_yield_to_new_deliveries_without_starving(database: Database, s
     assert ran[3:] == ["suspect", "new", "new", "suspect"]
 
 
+@pytest.mark.long
 def test_suspects_are_released_with_unchanged_counts(database: Database, start: Callable[..., Worker]) -> None:
     transport = MemoryTransport()
     for _ in range(3):

@@ -65,6 +65,7 @@ def test_prefetched_deliveries_of_a_killed_worker_are_reclaimed(
     assert database.effects == EVENTS
 
 
+@pytest.mark.long
 def test_stop_releases_prefetched_deliveries_without_counting_them(
     database: Database, start: Callable[..., Worker]
 ) -> None:
@@ -98,6 +99,7 @@ def test_many_streams_are_read_one_fetch_at_a_time_in_turn_and_in_order(start: C
         assert [event.version for batch in batches for event in batch if event.key == lane] == [*range(1, 601)]
 
 
+@pytest.mark.long
 def test_blocking_read_that_returns_one_stream_is_followed_by_the_others(start: Callable[..., Worker]) -> None:
     class FirstReplyTransport(MemoryTransport):  # as in a cluster
         def read(self, group, consumer, streams, count, block_seconds):
@@ -140,6 +142,7 @@ class ConcurrentReleaseTransport(MemoryTransport):
         super().close()
 
 
+@pytest.mark.long
 def test_close_waits_for_a_concurrent_release(database: Database, start: Callable[..., Worker]) -> None:
     transport = ConcurrentReleaseTransport()
     worker = start(batch_consumer(), filled(transport), claim_seconds=60)
@@ -155,6 +158,7 @@ def test_close_waits_for_a_concurrent_release(database: Database, start: Callabl
     assert transport.calls == ["begins", "ends", "closed"], "a closed worker sends no requests"
 
 
+@pytest.mark.long
 def test_prefetched_deliveries_are_renewed(database: Database, start: Callable[..., Worker]) -> None:
     transport = filled(MemoryTransport())
     worker = start(batch_consumer(), transport, claim_seconds=0.3, process_name="me")
@@ -198,6 +202,7 @@ class LosesReply(MemoryTransport):
         return found
 
 
+@pytest.mark.long
 def test_lost_prefetch_reply_only_delays_deliveries(database: Database, start: Callable[..., Worker]) -> None:
     transport = LosesReply()
     filled(transport)
@@ -282,6 +287,7 @@ def test_batch_ends_early_when_events_become_slow(
     assert len(done) == len({*done}) == 180
 
 
+@pytest.mark.long
 def test_fixed_call_overhead_does_not_shrink_batches(
     database: Database, start: Callable[..., Worker], monkeypatch: pytest.MonkeyPatch
 ) -> None:

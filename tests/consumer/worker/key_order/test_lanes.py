@@ -118,6 +118,7 @@ def test_frozen_owner_resumes_after_its_lane_has_moved(keys):
     assert keys.calls == [("a", n) for n in (1, 2, 3, 4)]
 
 
+@pytest.mark.long
 def test_entries_read_before_redis_loses_data_do_not_overtake(keys):
     def lose_data():
         keys.redis.delete(keys.stream_key())

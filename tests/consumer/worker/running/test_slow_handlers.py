@@ -57,6 +57,7 @@ def test_slow_handler_is_logged_while_it_runs(
     assert event_id in loop.why
 
 
+@pytest.mark.long
 def test_a_longer_timeout_raises_the_limit(
     database: Database, start: Callable[..., Worker], caplog: pytest.LogCaptureFixture
 ) -> None:

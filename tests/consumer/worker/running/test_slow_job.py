@@ -120,6 +120,7 @@ def test_job_whose_commit_was_lost_is_not_acknowledged(harness):
     assert calls.count(SLOW - 1) == 2
 
 
+@pytest.mark.long
 def test_only_worker_of_a_topic_keeps_stream_order(harness):
     gate, calls, consumer = harness.gate(), [], Consumer("ledger", topics=["accounts"])
     consumer.on("credited", order=Order.ANY)(

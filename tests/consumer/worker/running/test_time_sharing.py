@@ -212,6 +212,7 @@ def test_healthy_events_flow_between_slow_calls(kind, concurrency):
     assert 0.02 * len(healthy) >= 0.5 * pauses
 
 
+@pytest.mark.long
 def test_released_slow_events_wait_for_their_turn():
     """The worker expects quick events, so it fetches all the slow ones, releases them, and reclaims them later."""
     mix = [

@@ -24,6 +24,7 @@ def test_slow_event_releases_the_rest_only_if_order_allows(harness, monkeypatch,
     assert len(harness.redis.xpending_range(harness.key(), "ledger", "-", "+", 10, idle=600_000)) == released
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(("earlier_crashes", "expected"), [(0, [[2, 2, 1]]), (1, [[2], [3], [3]])])
 def test_concurrent_calls_are_isolated_only_after_a_second_crash(harness, earlier_crashes, expected):
     transport = StreamTransport(harness.redis, harness.addresses["key_prefix"])

@@ -221,6 +221,7 @@ def test_relays_of_one_database_share_the_lease(harness: RelayHarness, caplog: p
     assert not records(caplog, "lease_acquired")
 
 
+@pytest.mark.long
 def test_malformed_lease_is_replaced(harness: RelayHarness) -> None:
     relay = harness.relay()
     relay.run_once()
@@ -231,6 +232,7 @@ def test_malformed_lease_is_replaced(harness: RelayHarness) -> None:
     assert harness.redis.hget(key, "stamp").isdigit()
 
 
+@pytest.mark.long
 def test_role_without_lease_privileges_publishes_with_one_warning(
     harness: RelayHarness, caplog: pytest.LogCaptureFixture
 ) -> None:
