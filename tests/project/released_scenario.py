@@ -10,7 +10,7 @@ import re
 import uuid
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import closing
+from contextlib import closing, contextmanager
 from datetime import UTC, datetime, timedelta
 from typing import Any
 
@@ -88,6 +88,8 @@ class Scenario:
         with closing(ListTransport.from_url(self._redis_url, prefix=self._prefix)) as lists:
             lists.read("mailer", "busy", ["queue/mail"], 1, 0)
         self._inspect([event.id for event in events], [job.id for job in (*jobs, *unstarted)])
+        with self._running_relay():
+            self._command("consumer clone", "wallet", "savings", "--yes")
         self._command("outbox replay", "--topic", "payments", "--group", "wallet", "--yes")
         self._command("outbox status")  # now with a replay stream
         self._read_keys()
@@ -167,11 +169,16 @@ class Scenario:
                 INSERT INTO prices VALUES (2, 0), (3, 3);
                 SELECT outbox_record_changes('products', 'products', 'product', '{cents}')
             """)
+        with self._running_relay():
+            self._command("consumer resync", f"{__name__}:store", "--check")
+
+    @contextmanager
+    def _running_relay(self) -> Iterator[None]:
         relay = Relay(RelaySettings(**self._settings))
         with ThreadPoolExecutor(1) as pool:
             running = pool.submit(relay.run)
             try:
-                self._command("consumer resync", f"{__name__}:store", "--check")
+                yield
             finally:
                 relay.stop()
             running.result()
