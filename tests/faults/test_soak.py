@@ -62,6 +62,26 @@ class Resynced(Sabotaged):
     with_faults = (*kept_copy.NAMES, restores.RESTORED_WITH_FLUSH, "PostgreSQL failovers, some lost")
 
 
+class TrimmedBeforeFailover(Soak):
+    """The streams no longer have the lost events, so the relay cannot list them. Each key then reuses its version."""
+
+    def faults(self) -> dict[str, Fault]:
+        return {"PostgreSQL failovers, some lost": self._fail_over}
+
+    def _fail_over(self) -> None:
+        keys = ["k0", "k1"]
+        with self.writers.paused():
+            with self.database.lagging_standby() as standby:
+                self.writers.set_limits(self.database.server.url, keys)
+                self._scenarios.wait_until_trimmed()
+                self.database.fail_over_to(standby)
+            self.writers.set_limits(self.database.server.url, keys)
+            self._restores.wait_until_processed()
+            self.writers.set_limits(self.database.server.url, ["k0"])
+            self._restores.wait_until_processed()
+            self.writers.stop()  # k1 stays wrong until the repair
+
+
 class BarrierCrashes(Sabotaged):
     with_faults = (BEFORE_BARRIER,)
 
@@ -79,6 +99,15 @@ def test_every_invariant_holds_under_every_fault(kind: str) -> None:
 def test_every_invariant_holds_through_a_restore_and_copies() -> None:
     with Restored() as soak:
         assert run_each_fault_once(soak)[restores.LOST_ROWS] > 0
+
+
+@pytest.mark.extended
+@pytest.mark.xdist_group("soak")
+def test_versions_of_trimmed_lost_events_are_reported_and_repaired() -> None:
+    with TrimmedBeforeFailover() as soak:
+        tally = run_each_fault_once(soak)
+        assert len(soak.databases["billing"].dead_letters("billing", "version_reused")) == 1  # k0 has moved on
+    assert tally["projections that needed consumer reconcile --repair"] == 1
 
 
 @pytest.mark.extended

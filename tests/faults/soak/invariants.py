@@ -36,6 +36,7 @@ _RETRIES = """
 """
 
 _AMOUNTS = "SELECT event_id, amount FROM public.journal"
+_DEAD_LETTERS = "SELECT event_id::text, reason FROM public.dead_letters WHERE reason NOT IN ('lost', 'lost_applied')"
 
 #: Together with the effects' amounts, these queries show that producer balances, recorded events, effects and consumer
 #: balances agree for each key. They must return no rows.
@@ -51,7 +52,6 @@ _EMPTY_FOR_EACH_CONSUMER = {
             SELECT key, sum(amount) AS amount FROM public.effects WHERE type = 'credited' GROUP BY key) e USING (key)
         WHERE b.amount IS DISTINCT FROM e.amount""",
     "repeated effects": "SELECT event_id FROM public.effects GROUP BY 1 HAVING count(*) > 1",
-    "dead letters": "SELECT event_id FROM public.dead_letters WHERE reason NOT IN ('lost', 'lost_applied')",
     "pending retries": "SELECT event_id FROM public.message_failures",
 }
 
@@ -69,6 +69,7 @@ class Invariants:
     Attributes:
         violations: A description of each violation.
         facts: Counts to add to the tally.
+        reusing: The IDs of the events that a consumer may dead-letter as ``version_reused``.
     """
 
     def __init__(
@@ -84,6 +85,7 @@ class Invariants:
     ) -> None:
         self.violations: list[str] = []
         self.facts: Counter[str] = Counter()
+        self.reusing: set[str] = set()
         self._databases, self._outbox = databases, databases["ledger"]
         self._streams, self._keeper = streams, keeper
         self._servers, self._recorder, self._writers, self._stall_seconds = servers, recorder, writers, stall_seconds
@@ -93,6 +95,7 @@ class Invariants:
         self._check_history()
         self._check_projections(repair)  # after the history, whose missing events a repair would conceal
         self._check_balances()
+        self._check_dead_letters()
         [(epochs,)] = self._outbox.rows("SELECT count(*) FROM public.outbox_epoch")
         if epochs != 1 + self._outbox.switches:
             self.violations.append(f"{epochs} epochs after {self._outbox.switches} changes of the primary")
@@ -155,11 +158,10 @@ class Invariants:
                 self._expect_none(f"{description} in {name}", database.rows(query))
 
     def _check_projections(self, repair: Callable[[str], None]) -> None:
-        """A lost event that Redis no longer had is unknown to the consumer. Only an operator can revoke its version."""
-        lost = {event.id for event in self._writers.tried.keys() - self._stored}
+        """Only an operator can revoke the version of a lost event that is unknown to the consumer."""
         for name, database in self._databases.items():
             wrong = partial(wrong_projections, self._outbox, database, self._writers)
-            unknown = lost - database.dead_letters(name, "lost", "lost_applied")
+            unknown = {event.id for event in self._unknown_losses(name)}
             if (found := wrong()) and unknown.issuperset(found.values()):
                 self.facts["projections that needed consumer reconcile --repair"] += len(found)
                 repair(name)
@@ -168,6 +170,26 @@ class Invariants:
                 found = wrong()
             self.facts[WRONG_PROJECTIONS] += len(found)
             self._expect_none(f"{WRONG_PROJECTIONS} in {name}", [*found.items()])
+
+    def _check_dead_letters(self) -> None:
+        for name, database in self._databases.items():
+            reusing = {event.id for lost in self._unknown_losses(name) for event in self._reusing_version_of(lost)}
+            self.reusing |= reusing
+            expected = {(event_id, "version_reused") for event_id in reusing}
+            self._expect_none(f"dead letters in {name}", [*{*database.rows(_DEAD_LETTERS)} - expected])
+
+    def _unknown_losses(self, consumer: str) -> set[history.Event]:
+        """Return the lost events that the consumer was not told of, because Redis no longer had them."""
+        known = self._databases[consumer].dead_letters(consumer, "lost", "lost_applied")
+        return {event for event in self._writers.tried.keys() - self._stored if event.id not in known}
+
+    def _reusing_version_of(self, lost: history.Event) -> Iterator[history.Event]:
+        """Yield the later limits of a lost limit's key that do not exceed its version."""
+        tried = self._writers.tried
+        for event, at in tried.items():
+            is_same_limit = event.type == lost.type == LATEST and event.key == lost.key
+            if is_same_limit and at > tried[lost] and event.version <= lost.version:
+                yield event
 
     def _expect_none(self, description: str, rows: Sequence[tuple[Any, ...]]) -> None:
         if rows:

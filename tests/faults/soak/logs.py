@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Iterable
+from collections.abc import Collection, Iterable
 
 import psycopg
 
@@ -47,16 +47,18 @@ _DISCONNECTS = ["OperationalError"] + [
 ]
 #: An event is rerun silently after its first lost connection. The second is logged as a failure.
 _LOST_CONNECTION = re.compile(rf"handler failed \(start \d.*({'|'.join(_DISCONNECTS)})")
+_REUSED = re.compile(r"moved to dead_letters \(version_reused\): \w+ ([\w-]+)")
 _RECORD = re.compile(r"^\S.*(?:\n[ \t].*)*", re.MULTILINE)  # continuation lines are indented
 _LEVEL = re.compile(r"[\d-]+ [\d:,]+ ([A-Z]+) ")
 _ACTION = re.compile(r" action=(\w+)$", re.MULTILINE)
 
 
-def false_warnings(log: str, faults: Iterable[str]) -> list[str]:
+def false_warnings(log: str, faults: Iterable[str], reusing: Collection[str] = ()) -> list[str]:
     """Return the unjustified records of a text log, and any output that is not a record.
 
     Args:
         faults: The tally keys of the injected faults.
+        reusing: The IDs of the events that may be dead-lettered for their version.
     """
     names = "\n".join(faults)
     justified = {action for fault, each in JUSTIFIED.items() if re.search(fault, names) for action in each.split()}
@@ -66,6 +68,8 @@ def false_warnings(log: str, faults: Iterable[str]) -> list[str]:
     def is_false(record: str) -> bool:
         level, action = (found and found[1] for found in (_LEVEL.match(record), _ACTION.search(record)))
         if action in ("handler_failed", "failure_superseded") and INJECTED in record:
+            return False
+        if (reused := _REUSED.search(record)) and reused[1] in reusing:
             return False
         if _LOST_CONNECTION.search(record) and "PostgreSQL" in names:
             return False

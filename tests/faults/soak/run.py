@@ -391,7 +391,7 @@ class Soak:
         violations += stop([process for deployment in self.deployments for process in deployment.processes])
         output = self._log.read_bytes()[self._log_offset :].decode(errors="replace")
         self.tally.update(delays.tally(output))
-        warnings = logs.false_warnings(output, self._injected)
+        warnings = logs.false_warnings(output, self._injected, found.reusing)
         self.tally[FALSE_WARNINGS] = len(warnings)
         violations += logs.describe(warnings)
         assert not violations, "\n".join(violations)

@@ -162,7 +162,7 @@ class Scenarios:
     def _dismiss_then_move(self) -> None:
         soak, name = self._soak, next(self._late_names)
         with soak.writers.paused():
-            self._wait_until_trimmed()
+            self.wait_until_trimmed()
             dismissed = self._committed_ids()
 
         def applied() -> Counter[str]:
@@ -203,7 +203,7 @@ class Scenarios:
         backup = self._separate.copy(self._rng.choice(list(CopyMethod)))
         self._restores.wait_for_progress()
         with soak.writers.paused():
-            self._wait_until_trimmed()
+            self.wait_until_trimmed()
             self._fill_partition()
             with soak.relays.stopped():
                 self._separate.revert_to(backup)
@@ -300,7 +300,7 @@ class Scenarios:
         for stream, groups in self._soak.streams.items():
             self._expect(partial(is_drained, self._soak.servers, stream, groups), f"no backlog of {stream}")
 
-    def _wait_until_trimmed(self) -> None:
+    def wait_until_trimmed(self) -> None:
         self._wait_until_idle()
         self._expect(lambda: not self._ids_in_streams(), "the streams are trimmed")
 
