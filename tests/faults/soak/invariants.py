@@ -69,7 +69,7 @@ class Invariants:
     Attributes:
         violations: A description of each violation.
         facts: Counts to add to the tally.
-        reusing: The IDs of the events that a consumer may dead-letter as ``version_reused``.
+        reusing: The IDs of the events that a consumer may have logged as ``version_reused``.
     """
 
     def __init__(
@@ -173,13 +173,17 @@ class Invariants:
 
     def _check_dead_letters(self) -> None:
         for name, database in self._databases.items():
-            reusing = {event.id for lost in self._unknown_losses(name) for event in self._reusing_version_of(lost)}
-            self.reusing |= reusing
-            expected = {(event_id, "version_reused") for event_id in reusing}
+            applied = {event_id for (event_id,) in database.rows("SELECT event_id::text FROM public.effects")}
+            expected = set()
+            for lost in self._unknown_losses(name):
+                reusing = {event.id for event in self._reusing_version_of(lost)}
+                self.reusing |= reusing  # a restore can remove the effect, but not the line in the log
+                if lost.id in applied:
+                    expected |= {(event_id, "version_reused") for event_id in reusing}
             self._expect_none(f"dead letters in {name}", [*{*database.rows(_DEAD_LETTERS)} - expected])
 
     def _unknown_losses(self, consumer: str) -> set[history.Event]:
-        """Return the lost events that the consumer was not told of, because Redis no longer had them."""
+        """Return the lost events that the consumer has no dead letter for, as when Redis no longer had them."""
         known = self._databases[consumer].dead_letters(consumer, "lost", "lost_applied")
         return {event for event in self._writers.tried.keys() - self._stored if event.id not in known}
 
