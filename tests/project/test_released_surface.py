@@ -6,6 +6,9 @@ only with a row in the changelog's table of removed names.
 
 The Redis keys and JSON fields come from running `tests.project.released_scenario`. The keys are stored data, so none
 is ever removed. `tests/faults/test_upgrade.py` migrates the data of every release.
+
+Only a new class or function fails a test if it is not listed. Before a release, add the other names of its changelog:
+parameters, commands, options, variables, metrics, log actions and the JSON fields that the scenario prints.
 """
 
 import ast
