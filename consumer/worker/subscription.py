@@ -14,7 +14,7 @@ from outbox.loggers import Logger
 from outbox.telemetry import Claimed
 from outbox.telemetry.repeats import Throttle
 from outbox.transport import Claim, StreamInfo, Transport, is_queue, streams_of, topic_of
-from outbox.transport.naming import replay_stream_of
+from outbox.transport.naming import is_replay_stream, replay_stream_of
 from outbox.transport.redis.replies import is_refusal
 from outbox.transport.shared_reads import find_unclaimable
 
@@ -103,6 +103,14 @@ class Subscription:
     def published_of(self, topic: str) -> list[str]:
         """Return a topic's lanes in every outbox."""
         return [stream for stream in self.published if topic_of(stream) == topic]
+
+    def origins(self, streams: set[str]) -> set[str]:
+        """Return the streams to which these streams' events were published. For a replay stream, that is every lane."""
+        replayed = set(filter(is_replay_stream, streams))
+        if not replayed:
+            return streams
+        lanes = {lane for lane in self.published if replay_stream_of(lane, self._consumer.name) in replayed}
+        return (streams - replayed) | lanes
 
     def set_outboxes(self, named: Sequence[KnownOutbox]) -> bool:
         """Read these outboxes and the unnamed one from the next `refresh` on. Return whether that is a change."""

@@ -77,9 +77,9 @@ class LostEventTracker:
         self._cursors = {}
 
     def check(self, deliveries: Sequence[Delivery], *, all_streams: bool = False) -> set[str]:
-        """Record the newly listed events of the deliveries' streams, and revive those that the deliveries contain.
+        """Record the newly listed events of the deliveries' origins, and revive those that the deliveries contain.
 
-        Returns the streams whose deliveries must not run, because the node that has their list is unavailable.
+        Returns the streams whose deliveries must not run, because the node that has such a list is unavailable.
 
         Raises:
             TransportError, DatabaseUnavailable: Repeat the call before processing the deliveries.
@@ -94,9 +94,11 @@ class LostEventTracker:
         for name in self._subscription.published:
             if name not in self._cursors:
                 self._cursors[name] = self._oldest_receipt()
-        required = {each.stream for each in deliveries if not isinstance(each, LeasedRetry)}
+        to_run = {each.stream for each in claimed(deliveries)}
+        required = self._subscription.origins(to_run)
         may_have_waited = self._consumer.has_key_order  # for their keys, long after their read
-        wanted = {each.stream for each in deliveries if may_have_waited or not each.is_screened}
+        unscreened = {each.stream for each in deliveries if may_have_waited or not each.is_screened}
+        wanted = self._subscription.origins(unscreened)
         streams = [name for name in self._subscription.published if all_streams or name in wanted]
         while streams:
             pages = self._lists.read({name: self._cursors[name] for name in streams}, claimed(deliveries))
@@ -114,7 +116,7 @@ class LostEventTracker:
             republished = [each for each in deliveries if self._follows_listing(each)]
             if republished:
                 self._revive(republished)
-        return unchecked & required
+        return {stream for stream in to_run if unchecked & self._subscription.origins({stream})}
 
     def trim(self) -> None:
         """Delete the listed entries that are older than the ledger's retention."""

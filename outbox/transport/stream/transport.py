@@ -181,7 +181,7 @@ class StreamTransport(RelayedTransport):
             return None
         found = self._read_deliveries([or_raise(entries)])
         for delivery in found:
-            delivery.is_screened = lists == 0
+            delivery.is_screened = lists == 0 and not is_replay_stream(delivery.stream)  # its lanes may be unread
         set_owners(found, dict(zip(owned, owners, strict=True)))
         return found
 

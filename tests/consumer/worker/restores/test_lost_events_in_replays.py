@@ -1,0 +1,81 @@
+"""A replay stream has no list of lost events, so its deliveries depend on the list of the topic's own stream."""
+
+from contextlib import contextmanager
+from unittest import mock
+
+import pytest
+
+from consumer import Order
+from outbox.errors import NodeUnavailable
+from outbox.transport.naming import is_replay_stream
+from outbox.transport.stream.lost import LostEntries
+from outbox.transport.stream.transport import StreamTransport
+from tests.consumer.worker.restores.test_lost_events import ACROSS_TYPES, begin
+from tests.consumer.worker.restores.test_lost_events import failover as failover
+from tests.support.relay_harness import TOPIC
+
+pytestmark = pytest.mark.long
+
+
+def replay(failover):
+    assert failover.outbox.start("outbox", "replay", "--topic", TOPIC, "--group", "ledger", "--yes").wait() == 0
+
+
+@contextmanager
+def reading_only_replays():
+    """Imitate a worker whose other streams await a backfill. Yields the deliveries that it reads."""
+    read, found = StreamTransport.read, []
+
+    def read_replays(transport, group, name, streams, *limits):
+        deliveries = read(transport, group, name, list(filter(is_replay_stream, streams)), *limits)
+        found.extend(deliveries)
+        return deliveries
+
+    with mock.patch.object(StreamTransport, "read", read_replays):
+        yield found
+
+
+def run_replay(worker, events):
+    """Step the worker without advancing its clock, so that no periodic check finds the list."""
+    with reading_only_replays() as found:
+        for _ in range(10):
+            worker.run_once()
+    assert len(found) == events
+
+
+@pytest.mark.parametrize("order", [Order.LATEST, ACROSS_TYPES, Order.NEXT])
+def test_replayed_event_takes_the_version_of_an_applied_lost_one(failover, order):
+    worker, first = begin(failover, order)
+    lost = failover.publish(order, 2)
+    failover.run(worker)
+    failover.fail_over()
+    committed = failover.publish(order, 2)
+    replay(failover)
+    run_replay(worker, 2)
+    failover.run(worker)
+    assert (failover.effects(), failover.letters()) == (first + lost + committed, [(*lost, "lost_applied")])
+
+
+def test_replayed_copy_of_a_lost_event_is_not_applied(failover):
+    worker, first = begin(failover, Order.ANY)
+    lost = failover.publish(Order.ANY, 2)
+    replay(failover)
+    failover.fail_over()
+    run_replay(worker, 2)
+    failover.run(worker)
+    assert (failover.effects(), failover.letters()) == (first, [(*lost, "lost")])
+
+
+def test_replay_waits_while_the_list_is_unavailable(failover):
+    worker, first = begin(failover, Order.LATEST)
+    lost = failover.publish(Order.LATEST, 2)
+    failover.run(worker)
+    failover.fail_over()
+    committed = failover.publish(Order.LATEST, 2)
+    replay(failover)
+    unavailable = NodeUnavailable("timed out", "TIMEOUT")
+    with mock.patch.object(LostEntries, "read", lambda _, cursors, _deliveries: dict.fromkeys(cursors, unavailable)):
+        run_replay(worker, 2)
+    assert (failover.effects(), failover.letters()) == (first + lost, [])
+    failover.run(worker)
+    assert (failover.effects(), failover.letters()) == (first + lost + committed, [(*lost, "lost_applied")])
