@@ -5,14 +5,15 @@ from unittest import mock
 
 import pytest
 
-from consumer import Order
+from consumer import Consumer, Order
 from outbox.errors import NodeUnavailable
 from outbox.transport.naming import is_replay_stream
 from outbox.transport.stream.lost import LostEntries
 from outbox.transport.stream.transport import StreamTransport
+from tests.consumer.worker.restores import test_lost_events
 from tests.consumer.worker.restores.test_lost_events import ACROSS_TYPES, begin
 from tests.consumer.worker.restores.test_lost_events import failover as failover
-from tests.support.relay_harness import TOPIC
+from tests.support.relay_harness import TOPIC, note
 
 pytestmark = pytest.mark.long
 
@@ -22,12 +23,12 @@ def replay(failover):
 
 
 @contextmanager
-def reading_only_replays():
+def reading_only_replays(block_seconds):
     """Imitate a worker whose other streams await a backfill. Yields the deliveries that it reads."""
     read, found = StreamTransport.read, []
 
-    def read_replays(transport, group, name, streams, *limits):
-        deliveries = read(transport, group, name, list(filter(is_replay_stream, streams)), *limits)
+    def read_replays(transport, group, name, streams, count, _):
+        deliveries = read(transport, group, name, list(filter(is_replay_stream, streams)), count, block_seconds)
         found.extend(deliveries)
         return deliveries
 
@@ -35,12 +36,12 @@ def reading_only_replays():
         yield found
 
 
-def run_replay(worker, events):
+def run_replay(worker, block_seconds=0):
     """Step the worker without advancing its clock, so that no periodic check finds the list."""
-    with reading_only_replays() as found:
+    with reading_only_replays(block_seconds) as found:
         for _ in range(10):
             worker.run_once()
-    assert len(found) == events
+    assert len(found) == 2
 
 
 @pytest.mark.parametrize("order", [Order.LATEST, ACROSS_TYPES, Order.NEXT])
@@ -51,7 +52,23 @@ def test_replayed_event_takes_the_version_of_an_applied_lost_one(failover, order
     failover.fail_over()
     committed = failover.publish(order, 2)
     replay(failover)
-    run_replay(worker, 2)
+    run_replay(worker)
+    failover.run(worker)
+    assert (failover.effects(), failover.letters()) == (first + lost + committed, [(*lost, "lost_applied")])
+
+
+def test_blocking_read_does_not_vouch_for_a_replay(failover, monkeypatch):
+    """It looks for the lists of the streams that it reads. Only a consumer without `Order.KEY` relies on that."""
+    app = Consumer("ledger", topics=[TOPIC])
+    app.on(Order.NEXT.name, order=Order.NEXT)(note)
+    monkeypatch.setattr(test_lost_events, "app", app)
+    worker, first = begin(failover, Order.NEXT)
+    lost = failover.publish(Order.NEXT, 2)
+    failover.run(worker)
+    failover.fail_over()
+    committed = failover.publish(Order.NEXT, 2)
+    replay(failover)
+    run_replay(worker, block_seconds=0.001)
     failover.run(worker)
     assert (failover.effects(), failover.letters()) == (first + lost + committed, [(*lost, "lost_applied")])
 
@@ -61,7 +78,7 @@ def test_replayed_copy_of_a_lost_event_is_not_applied(failover):
     lost = failover.publish(Order.ANY, 2)
     replay(failover)
     failover.fail_over()
-    run_replay(worker, 2)
+    run_replay(worker)
     failover.run(worker)
     assert (failover.effects(), failover.letters()) == (first, [(*lost, "lost")])
 
@@ -75,7 +92,7 @@ def test_replay_waits_while_the_list_is_unavailable(failover):
     replay(failover)
     unavailable = NodeUnavailable("timed out", "TIMEOUT")
     with mock.patch.object(LostEntries, "read", lambda _, cursors, _deliveries: dict.fromkeys(cursors, unavailable)):
-        run_replay(worker, 2)
+        run_replay(worker)
     assert (failover.effects(), failover.letters()) == (first + lost, [])
     failover.run(worker)
     assert (failover.effects(), failover.letters()) == (first + lost + committed, [(*lost, "lost_applied")])
