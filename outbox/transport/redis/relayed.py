@@ -55,6 +55,9 @@ class RelayedTransport:
 
     #: Publishes one batch, see publish.lua for its arguments.
     _PUBLISH: ClassVar[Script]
+    #: The keys that each script declares, as suffixes of the stream's key. While their slot is migrating, a cluster
+    #: runs a script only on a node that has all of them.
+    _SCRIPT_KEYS: ClassVar[tuple[str, ...]] = ("", ":relay")
 
     def __init__(self, client: redis.Redis | Server | Cluster, prefix: str = "", wait: Wait | None = None) -> None:
         self._servers = client if isinstance(client, Server | Cluster) else Server(client)
@@ -267,7 +270,8 @@ class RelayedTransport:
 
     def _keyed(self, stream: str, arguments: tuple[Any, ...]) -> Call:
         key = self._key(stream)
-        return key, (2, key, f"{key}:relay", *map(_argument, arguments))
+        keys = [key + suffix for suffix in self._SCRIPT_KEYS]
+        return key, (len(keys), *keys, *map(_argument, arguments))
 
     def _key(self, stream: str) -> str:
         return f"{self._prefix}{{{self.namespace.qualify(stream)}}}"

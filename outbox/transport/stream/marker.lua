@@ -18,7 +18,7 @@
 --            outbox    the owning outbox; others must not publish (see Part.outbox in types.py). Without `batch`,
 --                      it is a claim from before the first event
 --            waited    dummy field written before a durability wait (see confirm in relayed.py)
--- LATE     stream   an entry for each range of entries that was published late (see times.py), with the last one's ID:
+-- KEYS[3]  stream   an entry for each range of entries that was published late (see times.py), with the last one's ID:
 --            first     ID of the range's first entry
 --            delay     milliseconds between the sealing of their batch and their publication
 --            mode      see publish.lua; 'append' for a replay
@@ -27,7 +27,7 @@
 -- `was_recreated`). The last case counts as no marker, as does a malformed one.
 
 local call = redis.call
-local LATE = KEYS[1] .. ':late'
+local LATE = KEYS[3]
 
 local function to_table(list)  -- a flat list of names and values as a table
   local found = {}

@@ -58,6 +58,7 @@ class StreamTransport(RelayedTransport):
     """
 
     _PUBLISH = Script.of("stream/marker", "redis/pieces", "stream/publish")
+    _SCRIPT_KEYS = ("", ":relay", ":late")
 
     @cached_property
     def lost_entries(self) -> LostEntries:

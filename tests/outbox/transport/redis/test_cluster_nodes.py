@@ -7,6 +7,7 @@ import uuid
 from collections import Counter
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack
+from dataclasses import replace
 from typing import Any
 
 import pytest
@@ -181,19 +182,16 @@ def test_unresponsive_node_enters_cooldown(
 
 
 def test_migrating_slot(stack: ExitStack, primaries: Cluster) -> None:
-    """Keys are found on either node. A stream is unusable only while its two keys are on different nodes."""
+    """Keys are found on either node. Scripts wait until the new node owns the slot, because ``:late`` is missing."""
     subject, reader = transport(stack, primaries), transport(stack, primaries)
     subject.publish([part(1, stream=stream) for stream in STREAMS])
     reader.open("wallet", STREAMS)
     stream, other = streams_by_node(primaries)[0][0], streams_by_node(primaries)[1][0]
     slot, seq, read = key_slot(f"{{{stream}}}".encode()), 1, 0
     for step in primaries.move(slot, 0, 1):
-        key_counts = {
-            number: primaries.clients[number].execute_command("CLUSTER", "COUNTKEYSINSLOT", slot) for number in (0, 1)
-        }
         migrating, others = subject.publish([part(seq + 1, marker(seq), stream=s) for s in (stream, other)])
         assert others == marker(seq + 1), step
-        if key_counts == {0: 1, 1: 1}:
+        if step.startswith(("migrating", "moved")):
             assert isinstance(migrating, StreamUnusable), step
             assert migrating.code == "TRYAGAIN"
             assert isinstance(subject.markers([stream])[stream], StreamUnusable)
@@ -205,6 +203,23 @@ def test_migrating_slot(stack: ExitStack, primaries: Cluster) -> None:
         read += len(reader.read("wallet", "one", [stream], 100, 0))  # a single key is reachable at every step
         assert read == seq
     assert primaries.owner(f"{{{stream}}}") == 1
+
+
+@pytest.mark.parametrize("last", ["", ":relay", ":late"])
+def test_late_publication_does_not_abort_a_slot_migration(stack: ExitStack, primaries: Cluster, last: str) -> None:
+    """If the target created a key that the source still has, `MIGRATE` would fail with BUSYKEY."""
+    subject, stream = transport(stack, primaries), streams_by_node(primaries)[0][0]
+    subject.publish([replace(part(1, stream=stream), delay_ms=5)])
+    second = replace(part(2, marker(1), stream=stream), delay_ms=5)
+    key = f"{{{stream}}}"
+    early = [f"{key}{suffix}" for suffix in ("", ":relay", ":late") if suffix != last]
+    for step in primaries.move(key_slot(key.encode()), 0, 1):
+        if step == "migrating":
+            target = ("127.0.0.1", primaries.nodes[1].port)
+            primaries.clients[0].execute_command("MIGRATE", *target, "", 0, 5000, "KEYS", *early)
+            subject.publish([second])
+    assert subject.publish([second]) == [marker(2)]
+    assert [primaries.clients[1].xlen(name) for name in (key, f"{key}:late")] == [2, 2]
 
 
 def test_queue_waits_for_slot_migration(stack: ExitStack, primaries: Cluster) -> None:
