@@ -8,7 +8,7 @@ from dataclasses import dataclass, field
 
 import psycopg
 
-from outbox.errors import TransportError, TransportUnavailable
+from outbox.errors import NodeUnavailable, TransportError, TransportUnavailable
 from outbox.loggers import Logger
 from outbox.relay.context import RelayContext
 from outbox.relay.failures import StreamFailures
@@ -86,8 +86,8 @@ class LostEventFinder:
             if known is not None:
                 lost = [str(event_id) for event_id in dict.fromkeys(tail.ids) if event_id not in known]
                 self._list(connection, name, tail, known)
-        except TransportUnavailable:
-            raise
+        except (TransportUnavailable, NodeUnavailable):
+            raise  # the caller would replace the marker, and with it the reason to search again
         except TransportError as error:
             self._failures.record(name, error)
             return

@@ -2,7 +2,7 @@
 
 import tempfile
 import uuid
-from contextlib import ExitStack
+from contextlib import ExitStack, suppress
 from datetime import timedelta
 from pathlib import Path
 from types import SimpleNamespace
@@ -729,6 +729,20 @@ def test_first_events_of_a_topic_are_reported_without_a_later_one(failover, monk
 
     eventually(is_reported, timeout_seconds=20)
     assert failover.letters() == [(each, "lost_applied") for each in lost]
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("step", ["candidates", "add"])
+def test_relay_repeats_a_search_that_an_unavailable_node_has_interrupted(failover, step):
+    worker, first = begin(failover, Order.LATEST)
+    lost = failover.publish(Order.LATEST, 2)
+    failover.lose()
+    unavailable = NodeUnavailable("timed out", "TIMEOUT")
+    with mock.patch.object(LostEntries, step, side_effect=unavailable), suppress(NodeUnavailable):
+        drain(failover.relay)
+    committed = failover.publish(Order.LATEST, 2)
+    failover.run(worker)
+    assert (failover.effects(), failover.letters()) == (first + committed, [(*lost, "lost")])
 
 
 @pytest.mark.long
