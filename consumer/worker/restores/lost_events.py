@@ -37,6 +37,7 @@ from outbox.loggers import Logger
 from outbox.postgres import isolation
 from outbox.telemetry.repeats import Throttle
 from outbox.transport import Delivery, topic_of
+from outbox.transport.naming import replay_stream_of
 from outbox.transport.reports import LOST, LOST_APPLIED
 from outbox.transport.stream.lost import LostEntries, LostEntry
 from outbox.transport.stream.replies import entry_order
@@ -145,6 +146,8 @@ class LostEventTracker:
     def _record(self, lists: LostEntries, stream: str, page: Sequence[LostEntry]) -> None:
         self._pace.wake()
         first = lists.first_receipt(stream)
+        if lists.first_receipt(replay_stream_of(stream, self._consumer.name)):
+            first = "0-0"  # the replay stream may have a copy of a trimmed entry
         with self._transaction() as connection:
             entries = self._queries.unrecorded(connection, [each.entry for each in page])
             letters = self._dead_letter(connection, self._decode(entries), first)

@@ -8,7 +8,7 @@ Invariants:
 * An entry may be listed more than once. Each listing is newest first, the order in which versions are revoked.
 * A relay that finds lost entries lists them before it publishes anything else to the stream, unless Redis rejects the
   list's key. A worker that reads the list after a delivery therefore finds those that precede the delivery.
-* A replay stream has no list. A relay backfills only from a lane whose lost entries it has listed.
+* A replay stream has no list. A relay backfills from a lane only after its search for lost entries has ended.
 """
 
 from __future__ import annotations

@@ -73,11 +73,14 @@ def test_blocking_read_does_not_vouch_for_a_replay(failover, monkeypatch):
     assert (failover.effects(), failover.letters()) == (first + lost + committed, [(*lost, "lost_applied")])
 
 
-def test_replayed_copy_of_a_lost_event_is_not_applied(failover):
+@pytest.mark.parametrize("is_trimmed", [False, True])
+def test_replayed_copy_of_a_lost_event_is_not_applied(failover, is_trimmed):
     worker, first = begin(failover, Order.ANY)
     lost = failover.publish(Order.ANY, 2)
     replay(failover)
     failover.fail_over()
+    if is_trimmed:
+        failover.outbox.redis.xtrim(failover.outbox.key(), 0, approximate=False)
     run_replay(worker)
     failover.run(worker)
     assert (failover.effects(), failover.letters()) == (first, [(*lost, "lost")])
