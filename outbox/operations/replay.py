@@ -110,7 +110,7 @@ def replay(
         stopping: Stops the replay between steps or during a wait.
 
     Raises:
-        SettingsError: The consumer name or batch range is invalid.
+        SettingsError: The consumer name or batch range is invalid, or no relay has yet noticed a failover.
         RelayRefused: Another copy of this database publishes to the same Redis.
         StreamUnusable: A stream cannot be used.
         psycopg.Error: PostgreSQL is unavailable.
@@ -258,15 +258,38 @@ class _ReplayPublisher:
     def _publish(self, rows: list[Row]) -> bool:
         """Append a page to its streams, waiting for capacity. Return False if stopped first."""
         streams: dict[str, list[Row]] = {}
+        origins = set()
         for row in rows:
             topic = row[TOPIC]
-            lanes = self._lanes.get(topic, 1)
-            dedicated = self._consumer if not is_queue(topic) else None
-            stream = replay_stream(topic, dedicated) if dedicated else stream_of(topic, row[KEY], lanes)
+            stream = stream_of(topic, row[KEY], self._lanes.get(topic, 1))
+            if not is_queue(topic):
+                origins.add(stream)
+                if self._consumer:
+                    stream = replay_stream(topic, self._consumer)
             streams.setdefault(stream, []).append(row)
+        if not self._with_retries(partial(self._check_losses, sorted(origins))):
+            return False
         for stream, chunk in streams.items():
             if not self._with_retries(partial(self._append, stream, self._dated(stream, chunk))):
                 return False
+        return True
+
+    def _check_losses(self, streams: list[str]) -> bool:
+        """Refuse streams with lost events that no relay has noticed. They would suppress the replayed events.
+
+        A relay opens a new epoch when it notices them; see `EpochTracker.verify`.
+        """
+        replies = check_marker_owners(self._transport, self._outbox, self._transport.markers(streams))
+        epoch = self._store.epochs.current(self._connection)
+        for stream, reply in replies.items():
+            marker = or_raise(reply)
+            if marker is None or marker.epoch != epoch:
+                continue
+            if not self._store.batches.is_known(self._connection, marker.seq, marker.token):
+                raise SettingsError(
+                    f"stream {stream} contains batch {marker.seq}, which is missing from this database (after a "
+                    "failover or restore); start a relay, and repeat the command"
+                )
         return True
 
     def _dated(self, stream: str, rows: list[Row]) -> list[DatedRows]:

@@ -116,7 +116,4 @@ class EpochTracker:
         stream = self._streams.get(name)
         if stream and stream.is_newest(marker):
             return True
-        if self._context.store.batches.token(connection, marker.seq) == marker.token:
-            return True
-        oldest = self._context.store.batches.oldest_seq(connection)
-        return oldest is not None and marker.seq < oldest
+        return self._context.store.batches.is_known(connection, marker.seq, marker.token)

@@ -128,6 +128,13 @@ class BatchQueries(Queries):
         row = connection.execute(query, (seq,)).fetchone()
         return Batch(*row) if row else None
 
+    def is_known(self, connection: Connection, seq: int, token: str) -> bool:
+        """Return whether a batch exists in this database or predates the retained batches."""
+        if self.token(connection, seq) == token:
+            return True
+        oldest = self.oldest_seq(connection)
+        return oldest is not None and seq < oldest
+
     def oldest_seq(self, connection: Connection) -> int | None:
         """Return the oldest retained batch number. Uses outbox_batch_pkey."""
         [(seq,)] = connection.execute(self._sql("SELECT min(seq) FROM {outbox_batch}"))

@@ -13,7 +13,7 @@ from outbox.transport.stream.transport import StreamTransport
 from tests.consumer.worker.restores import test_lost_events
 from tests.consumer.worker.restores.test_lost_events import ACROSS_TYPES, begin
 from tests.consumer.worker.restores.test_lost_events import failover as failover
-from tests.support.relay_harness import TOPIC, note
+from tests.support.relay_harness import TOPIC, drain, note
 
 pytestmark = pytest.mark.long
 
@@ -97,5 +97,22 @@ def test_replay_waits_while_the_list_is_unavailable(failover):
     with mock.patch.object(LostEntries, "read", lambda _, cursors, _deliveries: dict.fromkeys(cursors, unavailable)):
         run_replay(worker)
     assert (failover.effects(), failover.letters()) == (first + lost, [])
+    failover.run(worker)
+    assert (failover.effects(), failover.letters()) == (first + lost + committed, [(*lost, "lost_applied")])
+
+
+@pytest.mark.parametrize("options", [(), ("--group", "ledger")])
+def test_replay_is_refused_until_a_relay_has_noticed_the_loss(failover, tmp_path, options):
+    worker, first = begin(failover, Order.LATEST)
+    lost = failover.publish(Order.LATEST, 2)
+    failover.run(worker)
+    failover.lose()
+    committed = failover.outbox.write(type=Order.LATEST.name, key="A", version=2)
+    command = ("outbox", "replay", "--topic", TOPIC, *options, "--yes")
+    assert failover.outbox.start(*command, log=tmp_path / "log").wait() != 0
+    assert "start a relay" in (tmp_path / "log").read_text()
+    failover.run(worker)
+    drain(failover.relay)
+    assert failover.outbox.start(*command).wait() == 0
     failover.run(worker)
     assert (failover.effects(), failover.letters()) == (first + lost + committed, [(*lost, "lost_applied")])
