@@ -110,7 +110,10 @@ class CatchUp:
             if not isinstance(marker, Marker) or marker.epoch >= self._epochs.current:
                 continue
             if not self._epochs.is_known(connection, name, marker):
-                self._lost_events.report(connection, name, marker)
+                try:
+                    self._lost_events.report(connection, name, marker)
+                except NodeUnavailable as error:
+                    markers[name] = error
         if has_reports and not any(isinstance(marker, NodeUnavailable) for marker in markers.values()):
             self._idle_checked_in = self._epochs.current
 
@@ -120,6 +123,12 @@ class CatchUp:
         On an unexpected marker, continue from that marker: another relay may be catching up too, or Redis may have lost
         data again.
         """
+        try:
+            self._republish(name, stream, expected, after)
+        except NodeUnavailable as error:  # the marker is unchanged, so the next check continues
+            self._record_failure(name, error)
+
+    def _republish(self, name: str, stream: Stream, expected: Marker | None, after: int | None) -> None:
         connection = self._context.connect()
         started = clock.monotonic()
         repaired = 0

@@ -181,6 +181,33 @@ def test_unresponsive_node_enters_cooldown(
         primaries.nodes[0].resume()  # the node would now respond, so further errors show that it is skipped
 
 
+def test_node_that_cannot_list_lost_events_stops_only_its_streams(
+    stack: ExitStack, primaries: Cluster, database_url: str
+) -> None:
+    harness = stack.enter_context(RelayHarness(database_url, primaries.url, client=primaries.raw(protocol=2)))
+    relay = harness.relay(lanes={TOPIC: LANES})
+    harness.fill(60, keys=60)
+    drain(relay)
+    position, seq = harness.one("SELECT max(position), (SELECT max(seq) FROM outbox_batch) FROM outbox")
+    harness.fill(60, keys=60)
+    drain(relay)
+    relay.close()
+    harness.db.execute("DELETE FROM outbox WHERE position > %s", (position,))
+    harness.db.execute("DELETE FROM outbox_stream WHERE seq > %s", (seq,))
+    harness.db.execute("DELETE FROM outbox_batch WHERE seq > %s", (seq,))
+    by_node = streams_by_node(primaries)
+    node = next(number for number in by_node if not primaries.clients[number].keys("*lease*"))
+    others = [stream for number in by_node if number != node for stream in by_node[number]]
+    before = sum(map(harness.length, others))
+    primaries.clients[node].config_set("min-replicas-to-write", 1)
+    relay = harness.relay(lanes={TOPIC: LANES})
+    harness.fill(60, keys=60)
+    eventually(lambda: relay.run_once().sealed and sum(map(harness.length, others)) > before)
+    assert primaries.clients[node].keys("*:lost") == []
+    primaries.clients[node].config_set("min-replicas-to-write", 0)
+    eventually(lambda: relay.run_once() and primaries.clients[node].keys("*:lost"))
+
+
 def test_migrating_slot(stack: ExitStack, primaries: Cluster) -> None:
     """Keys are found on either node. Scripts wait until the new node owns the slot, because ``:late`` is missing."""
     subject, reader = transport(stack, primaries), transport(stack, primaries)
