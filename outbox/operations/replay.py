@@ -222,6 +222,7 @@ class _ReplayPublisher:
         self._stopping = stopping or Stop()
         self._writer = ReplayWriter(transport, settings)
         self._outbox = store.epochs.identity(connection)
+        self._is_standby = store.leases.database(connection).standby
         self._lanes = lane_counts(store, connection, settings)
         self._due = 0.0
         self._waiting: str | None = None
@@ -277,13 +278,14 @@ class _ReplayPublisher:
     def _check_losses(self, streams: list[str]) -> bool:
         """Refuse streams with lost events that no relay has noticed. They would suppress the replayed events.
 
-        A relay opens a new epoch when it notices them; see `EpochTracker.verify`.
+        A relay replaces the marker of a lost batch only after it has listed the stream's lost events.
         """
+        if self._is_standby:  # it may merely lag behind the relay
+            return True
         replies = check_marker_owners(self._transport, self._outbox, self._transport.markers(streams))
-        epoch = self._store.epochs.current(self._connection)
         for stream, reply in replies.items():
             marker = or_raise(reply)
-            if marker is None or marker.epoch != epoch:
+            if marker is None or marker.seq == 0:  # no relay has published here
                 continue
             if not self._store.batches.is_known(self._connection, marker.seq, marker.token):
                 raise SettingsError(

@@ -101,12 +101,15 @@ def test_replay_waits_while_the_list_is_unavailable(failover):
     assert (failover.effects(), failover.letters()) == (first + lost + committed, [(*lost, "lost_applied")])
 
 
+@pytest.mark.parametrize("has_new_epoch", [False, True])
 @pytest.mark.parametrize("options", [(), ("--group", "ledger")])
-def test_replay_is_refused_until_a_relay_has_noticed_the_loss(failover, tmp_path, options):
+def test_replay_is_refused_until_a_relay_has_noticed_the_loss(failover, tmp_path, options, has_new_epoch):
     worker, first = begin(failover, Order.LATEST)
     lost = failover.publish(Order.LATEST, 2)
     failover.run(worker)
     failover.lose()
+    if has_new_epoch:
+        assert failover.outbox.start("outbox", "new-epoch", "--yes").wait() == 0
     committed = failover.outbox.write(type=Order.LATEST.name, key="A", version=2)
     command = ("outbox", "replay", "--topic", TOPIC, *options, "--yes")
     assert failover.outbox.start(*command, log=tmp_path / "log").wait() != 0

@@ -23,7 +23,7 @@ from tests.outbox.relay.recovery.failover import FailoverSetup
 from tests.outbox.relay.recovery.failover import binaries as binaries
 from tests.outbox.relay.recovery.failover import failover as failover
 from tests.support.proxy import through
-from tests.support.relay_harness import RelayHarness, drain, version_order
+from tests.support.relay_harness import TOPIC, RelayHarness, drain, version_order
 from tests.support.restore import drained, every_version, once, records
 from tests.support.standby import PRIMARY, base_backup, hold_back, promote
 from tests.support.waiting import eventually
@@ -378,3 +378,17 @@ def test_a_consumers_database_fails_over_to_a_standby_that_was_behind(
                 after.one("SELECT version FROM public.effects WHERE key = 'C' ORDER BY number DESC LIMIT 1") == versions
             )
             assert after.start(*repair, **environment).wait() == 0
+
+
+@pytest.mark.long
+def test_replay_from_a_lagging_standby_is_not_taken_for_a_loss(failover):
+    old, relay = failover.old, failover.relay()
+    old.write(2)
+    drain(relay)
+    standby = failover.standby()
+    hold_back(failover.primary, standby)
+    old.write()
+    drain(relay)
+    replay = old.start("outbox", "replay", "--topic", TOPIC, "--group", "ledger", "--yes", DATABASE_URL=standby.url)
+    assert replay.wait() == 0
+    assert old.length(f"{TOPIC}:@ledger") == 2
