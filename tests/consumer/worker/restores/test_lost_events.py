@@ -2,7 +2,7 @@
 
 import tempfile
 import uuid
-from contextlib import ExitStack, suppress
+from contextlib import ExitStack
 from datetime import timedelta
 from pathlib import Path
 from types import SimpleNamespace
@@ -738,8 +738,9 @@ def test_relay_repeats_a_search_that_an_unavailable_node_has_interrupted(failove
     lost = failover.publish(Order.LATEST, 2)
     failover.lose()
     unavailable = NodeUnavailable("timed out", "TIMEOUT")
-    with mock.patch.object(LostEntries, step, side_effect=unavailable), suppress(NodeUnavailable):
+    with mock.patch.object(LostEntries, step, side_effect=unavailable):
         drain(failover.relay)
+    loop_clock.advance(10)  # until the next check of the markers
     committed = failover.publish(Order.LATEST, 2)
     failover.run(worker)
     assert (failover.effects(), failover.letters()) == (first + committed, [(*lost, "lost")])
