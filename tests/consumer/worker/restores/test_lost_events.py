@@ -708,7 +708,10 @@ def test_relay_publishes_nothing_until_the_list_is_stored(failover, monkeypatch)
 
 @pytest.mark.long
 @pytest.mark.parametrize("has_other_topic", [False, True])
-def test_first_events_of_a_topic_are_reported_without_a_later_one(failover, monkeypatch, has_other_topic):
+@pytest.mark.parametrize(("owner", "method"), [(ConsumerReports, "read"), (LostEntries, "add")])
+def test_first_events_of_a_topic_are_reported_without_a_later_one(
+    failover, monkeypatch, has_other_topic, owner, method
+):
     if has_other_topic:
         failover.publish(Order.ANY, 1, topic="other")
     failover.backup = failover.outbox.one("SELECT coalesce(max(position), 0), count(*) FROM outbox")
@@ -719,7 +722,7 @@ def test_first_events_of_a_topic_are_reported_without_a_later_one(failover, monk
     failover.outbox.db.execute("DELETE FROM outbox_group")
     Store().epochs.open(failover.outbox.db, 2)  # as on a promoted standby
     with monkeypatch.context() as patch:
-        patch.setattr(ConsumerReports, "read", mock.Mock(side_effect=NodeUnavailable("timed out", "TIMEOUT")))
+        patch.setattr(owner, method, mock.Mock(side_effect=NodeUnavailable("timed out", "TIMEOUT")))
         drain(failover.relay)
 
     def is_reported():

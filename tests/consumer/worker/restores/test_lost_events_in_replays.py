@@ -22,6 +22,17 @@ def replay(failover):
     assert failover.outbox.start("outbox", "replay", "--topic", TOPIC, "--group", "ledger", "--yes").wait() == 0
 
 
+def replay_reused_version(failover, order):
+    """Lose an applied version 2, and replay the event that reuses it. Return the worker and three lists of IDs."""
+    worker, first = begin(failover, order)
+    lost = failover.publish(order, 2)
+    failover.run(worker)
+    failover.fail_over()
+    committed = failover.publish(order, 2)
+    replay(failover)
+    return worker, first, lost, committed
+
+
 @contextmanager
 def reading_only_replays(block_seconds):
     """Imitate a worker whose other streams await a backfill. Yields the deliveries that it reads."""
@@ -46,12 +57,7 @@ def run_replay(worker, block_seconds=0):
 
 @pytest.mark.parametrize("order", [Order.LATEST, ACROSS_TYPES, Order.NEXT])
 def test_replayed_event_takes_the_version_of_an_applied_lost_one(failover, order):
-    worker, first = begin(failover, order)
-    lost = failover.publish(order, 2)
-    failover.run(worker)
-    failover.fail_over()
-    committed = failover.publish(order, 2)
-    replay(failover)
+    worker, first, lost, committed = replay_reused_version(failover, order)
     run_replay(worker)
     failover.run(worker)
     assert (failover.effects(), failover.letters()) == (first + lost + committed, [(*lost, "lost_applied")])
@@ -62,12 +68,7 @@ def test_blocking_read_does_not_vouch_for_a_replay(failover, monkeypatch):
     app = Consumer("ledger", topics=[TOPIC])
     app.on(Order.NEXT.name, order=Order.NEXT)(note)
     monkeypatch.setattr(test_lost_events, "app", app)
-    worker, first = begin(failover, Order.NEXT)
-    lost = failover.publish(Order.NEXT, 2)
-    failover.run(worker)
-    failover.fail_over()
-    committed = failover.publish(Order.NEXT, 2)
-    replay(failover)
+    worker, first, lost, committed = replay_reused_version(failover, Order.NEXT)
     run_replay(worker, block_seconds=0.001)
     failover.run(worker)
     assert (failover.effects(), failover.letters()) == (first + lost + committed, [(*lost, "lost_applied")])
@@ -87,12 +88,7 @@ def test_replayed_copy_of_a_lost_event_is_not_applied(failover, is_trimmed):
 
 
 def test_replay_waits_while_the_list_is_unavailable(failover):
-    worker, first = begin(failover, Order.LATEST)
-    lost = failover.publish(Order.LATEST, 2)
-    failover.run(worker)
-    failover.fail_over()
-    committed = failover.publish(Order.LATEST, 2)
-    replay(failover)
+    worker, first, lost, committed = replay_reused_version(failover, Order.LATEST)
     unavailable = NodeUnavailable("timed out", "TIMEOUT")
     with mock.patch.object(LostEntries, "read", lambda _, cursors, _deliveries: dict.fromkeys(cursors, unavailable)):
         run_replay(worker)
