@@ -8,7 +8,9 @@ from outbox.transport.copies import Differences
 from tests.faults.copies.history import History, create_databases
 from tests.faults.copies.simulation import Simulation
 
-pytestmark = [pytest.mark.long, pytest.mark.timeout(600)]
+# A history's length is random, and it takes about ten minutes on a busy machine. Each of its waits has its own
+# deadline, so this limit only has to end a step that never returns.
+pytestmark = [pytest.mark.long, pytest.mark.timeout(1800)]
 
 SEEDS = [3, *(pytest.param(seed, marks=pytest.mark.extended) for seed in (1, 2, *range(4, 13)))]
 
