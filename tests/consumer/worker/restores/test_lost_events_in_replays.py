@@ -1,6 +1,7 @@
 """A replay stream has no list of lost events, so its deliveries depend on the list of the topic's own stream."""
 
 from contextlib import contextmanager
+from functools import partial
 from unittest import mock
 
 import pytest
@@ -14,6 +15,7 @@ from tests.consumer.worker.restores import test_lost_events
 from tests.consumer.worker.restores.test_lost_events import ACROSS_TYPES, begin
 from tests.consumer.worker.restores.test_lost_events import failover as failover
 from tests.support.relay_harness import TOPIC, drain, note
+from tests.support.waiting import eventually
 
 pytestmark = pytest.mark.long
 
@@ -61,6 +63,33 @@ def test_replayed_event_takes_the_version_of_an_applied_lost_one(failover, order
     run_replay(worker)
     failover.run(worker)
     assert (failover.effects(), failover.letters()) == (first + lost + committed, [(*lost, "lost_applied")])
+
+
+def test_replay_depends_on_the_list_of_every_lane(failover, monkeypatch):
+    """The key is in the last lane."""
+    lanes = {TOPIC: 4}
+    failover.relay.close()
+    monkeypatch.setattr(failover.outbox, "relay", partial(failover.outbox.relay, lanes=lanes))
+    failover.relay = failover.outbox.relay()
+    worker = failover.worker(lanes=lanes)
+
+    def run_until_applied(ids):
+        def is_applied():
+            worker.run_once()
+            return failover.effects() == ids
+
+        eventually(is_applied)
+
+    first = failover.publish(Order.LATEST, 1)
+    failover.back_up()
+    lost = failover.publish(Order.LATEST, 2)
+    run_until_applied(first + lost)
+    failover.fail_over()
+    committed = failover.publish(Order.LATEST, 2)
+    replay(failover)
+    run_replay(worker)
+    run_until_applied(first + lost + committed)
+    assert failover.letters() == [(*lost, "lost_applied")]
 
 
 def test_blocking_read_does_not_vouch_for_a_replay(failover, monkeypatch):
