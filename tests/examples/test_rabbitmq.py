@@ -302,9 +302,11 @@ def die_once(event, session):
 """
 
 
+@pytest.mark.parametrize("concurrency", ["1", "4"])
 def test_keys_keep_their_order_across_threads_processes_and_a_kill(
-    site: Site, database_url: str, redis_url: str, prefix: str, tmp_path: Path
+    site: Site, database_url: str, redis_url: str, prefix: str, tmp_path: Path, concurrency: str
 ) -> None:
+    """A call that is killed while it runs alone is retried, and its key's later events are parked until then."""
     site.bind()
     keys = [f"o{number}" for number in range(12)]
     ids = site.record(*(order_event(key, payload={"step": step}) for step in range(10) for key in keys))
@@ -317,12 +319,12 @@ def test_keys_keep_their_order_across_threads_processes_and_a_kill(
         "CONSUMER_CLAIM_SECONDS": "1",
         "PYTHONPATH": str(ROOT),
     }
-    options = ["--relay", "--processes", "2", "--concurrency", "4"]
+    options = ["--relay", "--processes", "2", "--concurrency", concurrency]
     command = [sys.executable, "-m", "consumer", "run", "dying:app", *options]
     with forkserver.Child(command, cwd=tmp_path, env=environment) as workers:
         try:
-            count = "SELECT count(*) FROM processed_messages"
-            eventually(lambda: site.database.execute(count).fetchone() == (len(ids),), poll_seconds=0.1)
+            applied = "SELECT count(*) FROM processed_messages WHERE outcome = 'applied'"
+            eventually(lambda: site.database.execute(applied).fetchone() == (len(ids),), poll_seconds=0.1)
         finally:
             workers.terminate()
 
