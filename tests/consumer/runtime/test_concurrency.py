@@ -143,6 +143,7 @@ def test_poison_message_in_a_batch_is_identified(site: ConsumerHarness) -> None:
     good += send(site, *["counted"] * 30, data="null")
     start_consumer(site, "--processes", "2", CONSUMER_MAX_DELIVERIES="2")
     eventually(lambda: set(dead_letters(site)) == {bad})
+    eventually(lambda: set(good) <= set(effects(site)))
     eventually(lambda: site.pending() == 0)
     assert effects(site) == Counter(good)
     assert starts(site)[bad] <= 3, "once in the batch, then up to CONSUMER_MAX_DELIVERIES times in isolation"
