@@ -127,5 +127,5 @@ def wait_for_processes(site: ConsumerHarness, number: int) -> set[int]:
         return set(begun)
 
     pids = eventually(lambda: pids if len(pids := found()) >= number else set())
-    eventually(lambda: site.pending() == 0 and site.unread() == 0)
+    eventually(lambda: site.unread() == 0 and site.pending() == 0)  # in this order, as a read makes events pending
     return pids
