@@ -214,6 +214,8 @@ def test_concurrent_workers_and_operators_apply_or_discard_each_event_once(shop:
     connections = [shop.connect(autocommit=True) for _ in range(3)]
 
     def again(connection: psycopg.Connection[Any]) -> None:
+        if shop.effects().total() >= len(ids) - len(always_failing):
+            return  # or the third operator could lose the race for the remaining dead letters indefinitely
         for _ in requeue(connection, operations, choose(connection, operations, Selection())):
             pass
 
