@@ -111,7 +111,7 @@ def test_interrupted_run_leaves_no_processes() -> None:
         start_new_session=True,
     ) as running:
         assert running.stderr is not None
-        assert "brpop on valkey9" in running.stderr.readline()
+        assert any("brpop on valkey9" in line for line in running.stderr)  # a busy machine logs warnings first
         os.killpg(running.pid, signal.SIGINT)  # Ctrl-C signals the whole process group
         _, errors = running.communicate()
     assert running.returncode == 130, errors
