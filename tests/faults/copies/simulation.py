@@ -3,6 +3,7 @@
 Retries and claims expire by the servers' clocks, so a seed fixes the choices but not every interleaving.
 """
 
+import itertools
 import random
 import threading
 from collections import Counter
@@ -31,6 +32,8 @@ from tests.support.waiting import eventually
 _COMMANDS = [b" snapshot", b":snapshot", b"EVALSHA", b"XREADGROUP", b"XACK"]
 #: The time that an action takes. A lost request is then repeated after a few actions.
 _ACTION_SECONDS = 0.25
+#: The actions of one wait that can be faults. Several faults restart a resync, so it could otherwise take any time.
+_ACTIONS_WITH_FAULTS = 1000
 _OUTAGES = (DatabaseUnavailable, TransportError)
 _RETRY = Retry(attempts=1000, first_seconds=0.2, longest_seconds=0.5)
 
@@ -137,13 +140,18 @@ class Simulation(ExitStack):
         loop_clock.advance(_ACTION_SECONDS)
 
     def until(self, condition, message):
-        """Take random actions until the condition holds, and return its value."""
+        """Take random actions until the condition holds, and return its value. The faults of a long wait end."""
+        actions = itertools.count()
 
         def holds():
+            if next(actions) == _ACTIONS_WITH_FAULTS:
+                self.tally["long waits"] += 1
+                restrictions.enter_context(self.without_faults())
             self.act()
             return condition()
 
-        return eventually(holds, 120, message, poll_seconds=0)
+        with ExitStack() as restrictions:
+            return eventually(holds, 120, message, poll_seconds=0)
 
     @contextmanager
     def without(self, *actions_and_groups):
