@@ -127,6 +127,7 @@ def test_interrupt_never_arrives_after_the_call() -> None:
 
 
 @pytest.mark.extended
+@pytest.mark.timeout(1800)  # each of about 5,000 timeouts reads the process table, which is long beside other tests
 @pytest.mark.usefixtures("frequent_thread_switches")
 def test_interrupt_never_arrives_after_the_call_under_stress() -> None:
     ended = _race(10_000)
