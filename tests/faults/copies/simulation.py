@@ -32,7 +32,7 @@ from tests.support.waiting import eventually
 _COMMANDS = [b" snapshot", b":snapshot", b"EVALSHA", b"XREADGROUP", b"XACK"]
 #: The time that an action takes. A lost request is then repeated after a few actions.
 _ACTION_SECONDS = 0.25
-#: The actions of one wait that can be faults. Several faults restart a resync, so it could otherwise take any time.
+#: After this many actions, a wait continues without faults. They could otherwise keep restarting a resync.
 _ACTIONS_WITH_FAULTS = 1000
 _OUTAGES = (DatabaseUnavailable, TransportError)
 _RETRY = Retry(attempts=1000, first_seconds=0.2, longest_seconds=0.5)
@@ -140,7 +140,7 @@ class Simulation(ExitStack):
         loop_clock.advance(_ACTION_SECONDS)
 
     def until(self, condition, message):
-        """Take random actions until the condition holds, and return its value. The faults of a long wait end."""
+        """Take random actions until the condition holds, and return its value."""
         actions = itertools.count()
 
         def holds():
