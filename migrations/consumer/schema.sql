@@ -29,6 +29,7 @@ CREATE TABLE processed_messages (
                                                           -- later), `dead` (see `dead_letters`) or `cancelled` (the job
                                                           -- never runs)
     processed_at timestamptz NOT NULL DEFAULT now(),  -- when the outcome was set
+    tenant_digest bigint,               -- for `first_time`, a digest of the caller's tenant; NULL matches every tenant
     CONSTRAINT processed_messages_pkey PRIMARY KEY (consumer, event_id),
     -- In a ledger that had rows when it was upgraded, this constraint can be NOT VALID.
     CONSTRAINT processed_messages_outcome CHECK (outcome IN ('applied', 'stale', 'dead', 'waiting', 'cancelled'))
@@ -257,6 +258,7 @@ CREATE TABLE consumer_pauses (
 --   across_types, a batch that is partly out of order can deadlock, and then runs again.
 -- * The columns that describe an event count only while event_version equals version. Earlier releases and operators
 --   change version alone.
+-- * tenant_digest counts only while tenant_event_id equals event_id. A worker of 0.9.0 changes event_id alone.
 CREATE TABLE entity_versions (
     consumer      text        NOT NULL,  -- the consumer
     topic         text        NOT NULL,  -- the topic
@@ -275,6 +277,9 @@ CREATE TABLE entity_versions (
     reused_at     timestamptz,           -- when a reuse that left no dead letter was recorded; a later event clears it
     reused_version bigint,               -- the version of the event that was recorded at `reused_at`
     state_digest  bigint,                -- for `Order.LATEST`, a digest of that event's ID, type, payload and scope
+    tenant_digest bigint,                -- a digest of the tenant, provided that `tenant_event_id` equals `event_id`;
+                                         -- 0 for an event without a tenant
+    tenant_event_id uuid,                -- the `event_id` with which `tenant_digest` was stored
     CONSTRAINT entity_versions_pkey PRIMARY KEY (consumer, topic, type, key)
 );
 
@@ -468,4 +473,4 @@ CREATE TABLE consumer_schema_version (
     CONSTRAINT consumer_schema_version_pkc PRIMARY KEY (version_num)
 );
 
-INSERT INTO consumer_schema_version VALUES ('consumer_0028');
+INSERT INTO consumer_schema_version VALUES ('consumer_0029');
