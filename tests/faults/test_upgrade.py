@@ -31,9 +31,10 @@ RELEASES = {
     "99e12181": ("outbox_0016", "consumer_0019"),
     "79d3a988": ("outbox_0018", "consumer_0020"),
     "22e96207": ("outbox_0021", "consumer_0021"),
+    "11a76b44": ("outbox_0028", "consumer_0028"),
 }
 #: The only release that can run on the current schema.
-PREVIOUS = "22e96207"
+PREVIOUS = "11a76b44"
 #: Releases that CI omits, because the next one has the same revisions.
 EXTENDED = {"d14fcc0d"}
 
@@ -200,8 +201,8 @@ def test_upgrade_and_rollback_under_load(commit: str, deployment: Deployment, re
     assert deployment.logged_problems() == set()
 
 
-@pytest.mark.parametrize("commit", [PREVIOUS])
-def test_delayed_event_beside_the_previous_release(commit, deployment, release):
+@pytest.mark.parametrize("commit", ["22e96207"], ids=["0.8.0"])
+def test_delayed_event_waits_for_a_relay_that_knows_it(commit, deployment, release):
     harness = deployment.harness
     deployment.migrate(release)
     relay, worker = deployment.start(release, *SERVICE[:2], OUTBOX_TRIM_SECONDS="0.1")
@@ -221,6 +222,23 @@ def test_delayed_event_beside_the_previous_release(commit, deployment, release):
     eventually(lambda: harness.length("other") == 1, poll_seconds=0.1)
     assert harness.one("SELECT count(*) FROM public.outbox_delayed") == 1
     assert worker.poll() is None
+    assert deployment.logged_problems() == set()
+
+
+@pytest.mark.parametrize("commit", [PREVIOUS])
+def test_delayed_events_pass_through_an_upgrade_and_a_rollback(commit, deployment, release):
+    harness = deployment.harness
+    deployment.migrate(release)
+    deployment.migrate(ROOT)
+    deployment.start(release, SERVICE[1])
+    harness.write(version=None, run_at=timedelta(hours=1))
+    due = []
+    for version in release, ROOT, release:
+        due.extend(harness.write(version=None, run_at=timedelta(0)))
+        relay = deployment.start(version, "outbox relay")
+        eventually(lambda: harness.effects() == dict.fromkeys(due, 1), poll_seconds=0.1)
+        deployment.stop(relay)
+    assert harness.one("SELECT count(*) FROM public.outbox_delayed") == 1
     assert deployment.logged_problems() == set()
 
 

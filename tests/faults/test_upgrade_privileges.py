@@ -47,9 +47,11 @@ def install(release, site):
 
 CASES = [
     *(pytest.param(each, with_command, marks=pytest.mark.extended if each in EXTENDED else ()) for each in RELEASES),
-    ("86081b1", with_script),
-    ("86081b1", in_own_transaction),
+    pytest.param("86081b1", with_script),
+    pytest.param("86081b1", in_own_transaction),
 ]
+#: Later releases close a site when they install it.
+OPEN_CASES = [case for case in CASES if RELEASES[case.values[0]][0] < "outbox_0022"]
 
 
 @pytest.mark.parametrize(("commit", "upgrade"), CASES)
@@ -79,7 +81,7 @@ def test_each_role_has_the_same_access_after_the_upgrade(commit, upgrade, releas
     def access():
         return {role: set(db.execute(ACCESS, {"role": role})) for role in roles}
 
-    if commit == "22e96207":  # as its doctor advises
+    if RELEASES[commit][0] >= "outbox_0021":  # as its doctor advises
         db.execute(f"GRANT SELECT, INSERT, UPDATE, DELETE, INSERT (data) ON outbox_snapshots TO {relay}")
     if commit == "79d3a988":  # as its migrations have left a site that was revoked before
         db.execute(f"GRANT SELECT, INSERT, UPDATE, DELETE ON outbox_snapshots TO {relay}")
@@ -96,7 +98,8 @@ def test_each_role_has_the_same_access_after_the_upgrade(commit, upgrade, releas
     tables = {table for table, _ in db.execute(ACCESS, {"role": db.info.user})}
     for role in roles:
         expected = set(before[role])
-        if ("outbox", "INSERT") in expected and "outbox_delayed" in earlier_tables:
+        gains_delays = "outbox_delayed" in earlier_tables and RELEASES[commit][0] < "outbox_0028"
+        if ("outbox", "INSERT") in expected and gains_delays:
             expected.add(("outbox_delayed", "INSERT"))  # a producer may record delayed events
         assert {each for each in after[role] if each[0] in earlier_tables} == expected, role
     assert after[anon] == set()
@@ -156,7 +159,7 @@ def test_new_site_is_closed_and_its_applications_write(site):
     roles.check()
 
 
-@pytest.mark.parametrize(("commit", "upgrade"), CASES)
+@pytest.mark.parametrize(("commit", "upgrade"), OPEN_CASES)
 def test_open_site_is_closed_by_the_upgrade_and_its_applications_write(commit, upgrade, release, site):
     roles = OpenSite(site)
     install(release, site)

@@ -1,4 +1,4 @@
-"""Copies and resyncs continue after an upgrade from 0.7.0, and beside 0.8.0, and lose no live row."""
+"""Copies and resyncs continue after an upgrade from 0.7.0, and beside later releases, and lose no live row."""
 
 import json
 import os
@@ -12,6 +12,7 @@ from consumer.copies.phases import Phase
 from outbox.errors import SchemaError
 from outbox.postgres import schema as schemas
 from outbox.transport.copies import Differences
+from tests.faults.test_upgrade import PREVIOUS
 from tests.faults.test_upgrade import release as release
 from tests.outbox.recorded_tables.database import LOSSY_TYPE
 from tests.support.paths import ROOT
@@ -100,7 +101,7 @@ class Site:
 
 @pytest.fixture
 def commit():
-    """Release 0.7.0, unless a test has `from_0_8_0`."""
+    """Release 0.7.0, unless a test names another."""
     return "79d3a988"
 
 
@@ -175,7 +176,7 @@ def test_deleting_resync_continues_from_the_middle_of_its_sweep(services, site):
     site.follow()
 
 
-@from_0_8_0
+@pytest.mark.parametrize("commit", [PREVIOUS])
 @pytest.mark.parametrize(("relay", "worker"), [(OLD, NEW), (NEW, OLD)])
 def test_either_side_can_be_upgraded_first(services, site, relay, worker):
     site.fill(relay=relay, worker=worker)
