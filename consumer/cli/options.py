@@ -37,6 +37,7 @@ REASONS = (
     "attempts",
     "connection_lost",
     "given_up",
+    "hook_failed",
     "key_blocked",
     "missing_version",
     "no_handler",

@@ -290,7 +290,8 @@ class Copies(ConsumerQueries):
                 ARRAY(SELECT DISTINCT key FROM {message_failures}
                       WHERE consumer = %(consumer)s AND topic = %(topic)s AND key IS NOT NULL),
                 ARRAY(SELECT DISTINCT key FROM {dead_letters}
-                      WHERE consumer = %(consumer)s AND topic = %(topic)s AND key IS NOT NULL),
+                      WHERE consumer = %(consumer)s AND topic = %(topic)s AND key IS NOT NULL
+                          AND reason <> 'hook_failed'),
                 EXISTS (SELECT FROM {consumer_gaps}
                         WHERE consumer = %(consumer)s AND split_part(stream, ':', 1) = %(topic)s AND state = 'pending')
             )::text

@@ -13,6 +13,7 @@ from outbox.doctor import Finding, warning
 from outbox.envelope import is_queue
 from outbox.text.counts import format_count
 from outbox.transport import queue_of
+from outbox.transport.reports import HOOK_FAILED
 
 #: The doctor's codes for conditions that a snapshot also shows. Its findings are up to a minute older.
 _IN_SNAPSHOT: Final = frozenset({*BY_HARM, "database-unavailable", "group-silent"})
@@ -39,6 +40,7 @@ _REMEDIES: Final = {
     "operator-pause": "It runs nothing until you resume it.",
     "events-lost": "If the events were applied, run `consumer reconcile --repair`, and undo their effects or repeat "
     "the changes in the producer. Otherwise repeat the changes if they are needed. Then discard the dead letters.",
+    "hook-failed": "Hooks are not retried. Do their work yourself, then discard the notices.",
     "oldest-transaction": "The doctor identifies it.",
 }
 
@@ -81,6 +83,8 @@ def _subject_links(problem: Finding) -> dict[str, str]:
             f"{status.capitalize()} jobs in {queue}": url_for("jobs.list_jobs", queue=queue, status=status)
             for queue in queues
         }
+    if code == "hook-failed" and name:
+        return {f"Notices of {name}": url_for("dead.list_dead_letters", name=name, reason=HOOK_FAILED)}
     if code in ("dead-letters", "events-lost") and name:
         return {f"Dead letters of {name}": url_for("dead.list_dead_letters", name=name)}
     if name:

@@ -249,6 +249,7 @@ _STAGE_PROBLEMS: Final = {
         "dead-letters",
         "events-lost",
         "events-parked",
+        "hook-failed",
         "version-reused",
     ),
 }

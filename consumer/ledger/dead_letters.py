@@ -4,6 +4,8 @@ Invariants:
 
 * A dead letter is written together with the event's ledger row, so a failed event is never applied as well.
 * An undecodable entry has no ledger row. It is deduplicated by stream and entry ID.
+* The notice of a failed commit hook belongs to an applied event, whose ledger row prevents a requeue. It has no
+  version, so no statement of any release takes it for an unfinished step of its key.
 """
 
 from __future__ import annotations
@@ -22,11 +24,12 @@ from consumer.ledger.statements import (
     Connection,
     ConsumerQueries,
     milliseconds,
+    uuid_array,
     with_lock_timeout,
 )
 from outbox.envelope import Envelope
 from outbox.transport import Delivery, topic_of
-from outbox.transport.reports import LOST, LOST_APPLIED, VERSION_REUSED
+from outbox.transport.reports import HOOK_FAILED, LOST, LOST_APPLIED, VERSION_REUSED
 
 #: Byte and field limits for truncating a dead letter.
 TRUNCATED_BYTES = 1 << 20
@@ -37,8 +40,8 @@ MAX_EVENT_BYTES = 256 << 20
 RESTORED = "restored"
 #: The reason for a waiting event that an operator has dead-lettered.
 GIVEN_UP = "given_up"
-#: Reasons that stem from a recovery, an operator or the producer, and not from the consumer.
-_NOT_FAILURES = [RESTORED, LOST, LOST_APPLIED, GIVEN_UP, VERSION_REUSED]
+#: Reasons that stem from a recovery, an operator, the producer or a commit hook, and not from a handler.
+_NOT_FAILURES = [RESTORED, LOST, LOST_APPLIED, GIVEN_UP, VERSION_REUSED, HOOK_FAILED]
 #: The keys of ``message_failures.dead_letter``, which are attributes of `DeadLetter`. `WaitingActions` writes
 #: them too.
 _PENDING_KEYS = ("reason", "error", "attempts", "error_class", "causes", "traceback", "payload_dropped")
@@ -65,6 +68,13 @@ class DeadLetter:
             return parts
         kept = parts[: 2 * _TRUNCATED_FIELDS]
         return [part[: TRUNCATED_BYTES // len(kept)] for part in kept]
+
+    @property
+    def version(self) -> int | None:
+        """The step that it represents among its key's events."""
+        if self.event is None or self.reason == HOOK_FAILED:
+            return None
+        return self.event.version
 
     @property
     def cut(self) -> bool:
@@ -131,7 +141,7 @@ class DeadLetters(ConsumerQueries):
                 "topic": topic_of(delivery.stream),
                 "type": event and event.type,
                 "key": event and event.key,
-                "version": event and event.version,
+                "version": letter.version,
                 "reason": letter.reason,
                 "error_class": letter.error_class,
                 "error": letter.error,
@@ -143,6 +153,21 @@ class DeadLetters(ConsumerQueries):
                 "traceback": letter.traceback,
             }
             self._write_payloads(connection, statement, escape_for(connection, parameters))
+
+    def insert_notices(self, connection: Connection, notices: Sequence[DeadLetter]) -> None:
+        """Insert the notices of failed commit hooks. It is idempotent. Uses the ledger's key and dead_letters_event.
+
+        An event whose commit was lost in a failover gets no notice, because it runs again.
+        """
+        statement = """
+            SELECT event_id FROM {processed_messages} p
+            WHERE consumer = %s AND event_id = ANY (%s::uuid[]) AND outcome = 'applied' AND NOT EXISTS (
+                SELECT FROM {dead_letters} d WHERE d.consumer = p.consumer AND d.event_id = p.event_id AND reason = %s)
+        """
+        by_id = {notice.event.id: notice for notice in notices if notice.event}
+        rows = self._run(connection, statement, (self.consumer, uuid_array(by_id), HOOK_FAILED))
+        missing = {event_id for (event_id,) in rows}
+        self.insert(connection, [notice for event_id, notice in by_id.items() if event_id in missing])
 
     def count_recent(
         self, connection: Connection, seconds: float, limit: int, except_topics: Sequence[str] = ()

@@ -37,10 +37,10 @@ from consumer.schedules import Schedule
 from outbox.postgres import isolation
 from outbox.postgres.partitioned_table import Partition
 from outbox.postgres.partitions import Partitions, covered_until
-from outbox.transport.reports import LOST, LOST_APPLIED
+from outbox.transport.reports import HOOK_FAILED, LOST, LOST_APPLIED
 
-#: A copy is right without the events that its source has lost.
-_IS_CHANGE: LiteralString = f"reason NOT IN ('{LOST}', '{LOST_APPLIED}')"
+#: A copy is right without the events that its source has lost, and the notice of a hook stands for no change.
+_IS_CHANGE: LiteralString = f"reason NOT IN ('{LOST}', '{LOST_APPLIED}', '{HOOK_FAILED}')"
 #: Whether ``history``, a row of failure_history, is a discard that no resync of ``copy``, in consumer_copies, covers.
 AWAITS_RESYNC: LiteralString = f"""
     (history.consumer, history.topic) = (copy.consumer, copy.topic) AND history.acted_at > copy.begun_at

@@ -158,6 +158,7 @@ class Item:
     seconds: float = 0.0  # spent on its calls and transactions; a unit's first item has those of the whole unit
     outcome: Outcome | None = None  # None until it is decided and, if it needs a transaction, committed
     in_doubt: Outcome | None = None  # the outcome of an earlier transaction that may have committed
+    notice: DeadLetter | None = None  # of a failed commit hook, until it is stored
     # The barrier, which may also take back an outcome.
     awaits_barrier: bool = False  # its commit is durable, but a barrier must still find its ledger row
     reverted: bool = False  # the barrier once found its ledger row missing

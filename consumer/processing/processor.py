@@ -12,7 +12,7 @@ import psycopg
 import sqlalchemy
 
 from consumer.handlers import Consumer
-from consumer.ledger import Connection, Ledger
+from consumer.ledger import Connection, DeadLetter, Ledger
 from consumer.ledger.catalog import CatalogCache
 from consumer.ledger.session import current_schema
 from consumer.processing.barrier import Barrier
@@ -179,6 +179,7 @@ class Processor:
             call_directly=self._call_directly,
             admit=self._admit,
             announce=self._announce,
+            keep_notices=self._keep_notices,
             is_outage=self.login.explains,
         )
         runner = self._runner(items, self._transactions, callbacks)
@@ -232,6 +233,9 @@ class Processor:
         assert item.event is not None
         item.ledger_outcome = self.gateway.query(self._ledger.admission.refuse, item.event)
         return item.ledger_outcome is None
+
+    def _keep_notices(self, notices: Sequence[DeadLetter]) -> None:
+        self.gateway.query(self._ledger.dead_letters.insert_notices, notices)
 
     def skip_duplicates(self, items: Sequence[Item]) -> None:
         """Before jobs are called without a transaction; see `Barrier.skip_finished_jobs`."""

@@ -7,6 +7,7 @@ Invariants:
   every outcome is durable. The worker acknowledges only items that have an outcome.
 * An `Order.KEY` item starts only after the earlier items of its key have a ledger row.
 * A failure is recorded in a second transaction. If the process dies before that, the event is delivered again.
+* The notice of a failed commit hook is stored before the next unit runs. After an outage, it is stored first.
 """
 
 from __future__ import annotations
@@ -19,16 +20,18 @@ from functools import partial
 import psycopg
 
 from consumer.handlers import Consumer, Registered
+from consumer.ledger import DeadLetter
 from consumer.processing.barrier import Barrier
 from consumer.processing.bookkeeping import Bookkeeper, select_handler
 from consumer.processing.django_support.journal import closing_statements, has_receivers
 from consumer.processing.durability import Durability
 from consumer.processing.failures import errors
+from consumer.processing.failures.policy import hook_notice
 from consumer.processing.failures.reporting import Reporter, has_log_records
 from consumer.processing.outcomes import APPLIED, DUPLICATE, LOCKED, READY, Cause, Item, Outcome
 from consumer.processing.planning import Unit
 from consumer.processing.recovery import Recovery
-from consumer.processing.transactions import Invocation, Transactions
+from consumer.processing.transactions import HookFailure, Invocation, Transactions
 from consumer.processing.unit_queue import UnitQueue
 from outbox import clock
 from outbox.envelope.context import RestoredContext
@@ -64,6 +67,7 @@ class Callbacks:
             that a crash repeats at most one call.
         admit: Called with an item that `Item.needs_admission`, while no transaction is open.
         announce: Called with items whose outcome is durable and whose entries have receivers, likewise.
+        keep_notices: Stores the notices of failed commit hooks, on the consumer's own connection.
         is_outage: Called with an item's error before it is recorded. If it returns True, no attempt is counted.
     """
 
@@ -74,6 +78,7 @@ class Callbacks:
     call_directly: Callable[[Item], None] | None = None
     admit: Callable[[Item], object] = lambda _: None
     announce: Callable[[Sequence[Item]], None] = lambda _: None
+    keep_notices: Callable[[Sequence[DeadLetter]], None] = lambda _: None
     is_outage: Callable[[BaseException], bool] = lambda _: False
 
 
@@ -97,6 +102,7 @@ class UnitRunner:
         self._is_traced = is_traced()
         self._latest: Outcome | None = None  # of the last unit that ran
         self._has_searched_duplicates = False
+        self._with_notices = [item for item in items if item.notice]
         self.single_seconds = 0.0
         self.call_seconds = 0.0
 
@@ -110,6 +116,7 @@ class UnitRunner:
         """
         with closing(self._transactions):
             self._pass_barrier(self._items)  # outcomes from before an outage
+            self._keep_notices()
             self._queue.plan()
             while self._queue.has_work():
                 if self._callbacks.call_directly and self._queue.first.needs_direct_call:
@@ -117,6 +124,7 @@ class UnitRunner:
                     continue
                 self._transactions.repeat(self._queue.first, self._run_next)
                 self._pass_barrier_if_due()
+                self._keep_notices()
             if self._durability.needs_barrier:
                 self._pass_barrier(self._items)
 
@@ -170,7 +178,7 @@ class UnitRunner:
             self._close_failed(invocation, running[0], outcomes)
             self._queue.push(self._steps.recovery.after_handler_error(transactions, unit, running, error))
         else:
-            self._queue.call_detachable(unit, partial(self._close_committed, invocation, running[0]))
+            self._queue.call_detachable(unit, partial(self._close_committed, invocation, running))
         finally:
             self._callbacks.starting(())
 
@@ -256,12 +264,17 @@ class UnitRunner:
         if invocation and first.handler and not first.handler.raw:  # Retry.reject_on may name SQLAlchemy's classes
             raise errors.as_sqlalchemy(error) from error
 
-    def _close_committed(self, invocation: Invocation, item: Item) -> None:
-        if invocation.has_after_commit_hooks:
-            with self._transactions.after_transaction():
-                self._close(invocation, item, committed=True)
-        else:
-            self._close(invocation, item, committed=True)
+    def _close_committed(self, invocation: Invocation, running: Unit) -> None:
+        if not invocation.has_after_commit_hooks:
+            self._close(invocation, running[0], committed=True)
+            return
+        with self._transactions.after_transaction():
+            failures = self._close(invocation, running[0], committed=True)
+        lost = [failure.error for failure in failures if failure.has_lost_work]
+        if lost and running[0].outcome is APPLIED:  # the event of an `on_dead` callback has a dead letter already
+            for item in running:
+                item.notice = hook_notice(item, lost[0])
+            self._with_notices += running
 
     def _close_failed(self, invocation: Invocation, item: Item, outcomes: dict[Item, Outcome]) -> None:
         with self._transactions.after_transaction():
@@ -273,12 +286,23 @@ class UnitRunner:
                 self._steps.reporter.hooks_skipped(item)
             self._close(invocation, item, committed=None if item.in_doubt else False)
 
-    def _close(self, invocation: Invocation, item: Item, *, committed: bool | None) -> None:
-        """Run the hooks that follow the transaction."""
-        for error in invocation.close(committed=committed):
-            self._steps.reporter.hook_failed(item, error)
+    def _close(self, invocation: Invocation, item: Item, *, committed: bool | None) -> list[HookFailure]:
+        """Run the hooks that follow the transaction, and log their failures."""
+        failures = invocation.close(committed=committed)
+        for failure in failures:
+            self._steps.reporter.hook_failed(item, failure.error)
+        return failures
 
     # --- between transactions ---
+
+    def _keep_notices(self) -> None:
+        if not self._with_notices:
+            return
+        self._transactions.yield_to_barrier()  # the notices need the same connection
+        self._callbacks.keep_notices([item.notice for item in self._with_notices if item.notice])
+        for item in self._with_notices:
+            item.notice = None
+        self._with_notices = []
 
     def _pass_barrier_if_due(self) -> None:
         durability = self._durability

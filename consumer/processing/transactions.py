@@ -31,6 +31,18 @@ from outbox.envelope import Envelope
 from outbox.errors import DatabaseUnavailable
 
 
+@dataclass(frozen=True, slots=True)
+class HookFailure:
+    """The error of a step that follows a transaction.
+
+    Attributes:
+        has_lost_work: The step was a commit hook on which the application relies.
+    """
+
+    error: Exception
+    has_lost_work: bool = False
+
+
 class Invocation(Protocol):
     """One handler call in an open transaction."""
 
@@ -53,7 +65,7 @@ class Invocation(Protocol):
             Exception: Anything that the handler raised.
         """
 
-    def close(self, *, committed: bool | None) -> list[Exception]:
+    def close(self, *, committed: bool | None) -> list[HookFailure]:
         """Run the hooks that follow the transaction (none if its outcome is unknown), and return their errors."""
 
 
@@ -69,7 +81,7 @@ class CopyInvocation:
         self.apply(events)
         return NO_RESULT
 
-    def close(self, *, committed: bool | None) -> list[Exception]:
+    def close(self, *, committed: bool | None) -> list[HookFailure]:
         return []
 
 

@@ -36,6 +36,8 @@ CURRENT_REPORT_SECONDS: Final = 60.0
 #: Dead-letter reasons of an event that the outbox's database lost after publishing it: before and after it was applied.
 LOST: Final = "lost"
 LOST_APPLIED: Final = "lost_applied"
+#: The dead-letter reason of the notice that an event was applied, and that one of its commit hooks then failed.
+HOOK_FAILED: Final = "hook_failed"
 #: The dead-letter reason of an event whose version another event has used.
 VERSION_REUSED: Final = "version_reused"
 #: Explains the reason ``gap``.

@@ -16,6 +16,7 @@ COMPOSED = {
     "no_key",
     "no_version",
     "restored",
+    "hook_failed",
     "lost",
     "lost_applied",
     "version_reused",

@@ -16,7 +16,8 @@ from outbox.transport.outcomes import LISTED_FAILURES, CompleteBatches, FailureS
 from outbox.transport.reports import SUMMARY_ROWS
 
 #: One statement, so that an event that moves between the tables is seen in one of them. A failure without an ID is an
-#: undecodable entry, or stands for the rows beyond a limit. Each scan uses an index and reads at most `SUMMARY_ROWS`.
+#: undecodable entry, or stands for the rows beyond a limit. Each scan uses an index and returns at most
+#: `SUMMARY_ROWS`. The notices of failed hooks are not listed, because their events were applied.
 _OUTCOMES: LiteralString = """
     WITH waiting AS (
         SELECT event_id, first_failed_at, CASE WHEN reason = 'failed' THEN error_class END AS error_class, reason
@@ -26,7 +27,8 @@ _OUTCOMES: LiteralString = """
         FROM {failure_history} WHERE consumer = %(consumer)s ORDER BY failed_at DESC LIMIT %(rows)s
     ), dead AS (
         SELECT event_id, created_at, error_class, reason
-        FROM {dead_letters} WHERE consumer = %(consumer)s ORDER BY created_at DESC LIMIT %(failures)s
+        FROM {dead_letters} WHERE consumer = %(consumer)s AND reason <> 'hook_failed'
+        ORDER BY created_at DESC LIMIT %(failures)s
     ), unresolved (event_id, state, cause, failed_at) AS (
         SELECT event_id, 'waiting', coalesce(error_class, reason), first_failed_at FROM waiting
         UNION ALL SELECT event_id, 'dead', coalesce(error_class, reason), created_at FROM dead
@@ -37,7 +39,8 @@ _OUTCOMES: LiteralString = """
         UNION ALL SELECT NULL, 'discarded', '', min(failed_at) FROM history HAVING count(*) = %(rows)s
         ORDER BY 4 DESC LIMIT %(failures)s
     )
-    SELECT EXISTS (SELECT FROM waiting) OR EXISTS (SELECT FROM dead),
+    SELECT EXISTS (SELECT FROM waiting)
+            OR (SELECT max(created_at) FROM {dead_letters} WHERE consumer = %(consumer)s) IS NOT NULL,
         EXISTS (SELECT FROM {consumer_gaps} WHERE consumer = %(consumer)s),
         ARRAY(
             SELECT json_build_array(event_id, state, left(cause, 200), extract(epoch FROM now() - failed_at))

@@ -44,6 +44,7 @@ class Selection:
         place: A code location, such as ``till.py:14 in sell`` or ``till.py:14``, or `NO_PLACE`.
         context: Names and values that the event's context must all have. Reads the fields of each candidate row.
         blocked: Include the waiting events that are parked behind an earlier event or a missing version.
+        failed_hooks: Include the notices of failed commit hooks, whose events were applied.
         since, until: Timezone-aware bounds on the dead-letter time or last failure. `until` is exclusive.
         after, through: Only numbers above `after` and up to `through`, for pagination.
         limit: Maximum rows, lowest number first.
@@ -59,6 +60,7 @@ class Selection:
     place: str | None = None
     context: tuple[tuple[str, str], ...] = ()
     blocked: bool = True
+    failed_hooks: bool = True
     since: datetime | None = None
     until: datetime | None = None
     after: int = 0
@@ -180,6 +182,8 @@ def where_clause(
         clauses.append("id <= %(through)s")
     if not selection.blocked:
         clauses.append(f"NOT {IS_BLOCKED}")
+    if not selection.failed_hooks:
+        clauses.append("reason <> 'hook_failed'")
     if selection.error is not None:
         if selection.searches_messages:
             clauses.append(f"({_MATCHES_CLASS} OR {_MATCHES_MESSAGE})")

@@ -202,7 +202,7 @@ class JobAdmin:
 
     def stored_jobs(self, queue: str, status: str, selection: Selection) -> Iterator[tuple[str, str, FailedMessage]]:
         """Yield the selected jobs with a `STORED` status, by consumer and then by number."""
-        selection = replace(selection, topic=QUEUE_PREFIX + queue)
+        selection = replace(selection, topic=QUEUE_PREFIX + queue, failed_hooks=False)
         for consumer in sorted(self.owners[queue]):
             operations = Operations(consumer, self.schema)
             with self.connection.transaction():
@@ -266,7 +266,8 @@ class JobAdmin:
         dead: list[tuple[str, FailedMessage, list[bytes]]] = []
         is_replaced = False
         for consumer in consumers:
-            operations, selection = Operations(consumer, self.schema), Selection(events=(job_id,))
+            operations = Operations(consumer, self.schema)
+            selection = Selection(events=(job_id,), failed_hooks=False)
             with read_only_snapshot(self.connection):
                 for outcome in operations.actions.outcomes(self.connection, [job_id], lock=False).values():
                     outcomes[consumer] = outcome

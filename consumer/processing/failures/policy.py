@@ -13,6 +13,7 @@ from consumer.processing.failures.errors import class_name, is_transient, locati
 from consumer.processing.failures.groups import deciding_error
 from consumer.processing.outcomes import DEAD, PARKED, RETRY, Cause, Failure, Item, Outcome
 from outbox.text.exceptions import SafeError
+from outbox.transport.reports import HOOK_FAILED
 
 #: Starts of an `on_dead` callback that end in a crash or a transient error, after which it is given up.
 MAX_CALLBACK_STARTS: Final = 3
@@ -104,6 +105,17 @@ def retry_or_dead_letter(item: Item, failure: Failure, retry: Retry, limits: Pro
         return RETRY
     item.dead_letter = DeadLetter(item.delivery, item.event, reason, text, attempts, kind, causes, traceback)
     return DEAD
+
+
+def hook_notice(item: Item, error: Exception) -> DeadLetter:
+    """Return the notice of an applied event whose commit hook has raised `error`.
+
+    It has no error class, so that the status groups it by its reason.
+    """
+    safe = SafeError(error)
+    text = safe.summary(error) + _location_suffix(error, item.handler)
+    causes = safe.causes(omit=error)
+    return DeadLetter(item.delivery, item.event, HOOK_FAILED, text, 1, causes=causes, traceback=safe.traceback())
 
 
 def _backoff(item: Item, failure: Failure, retry: Retry, tries: int) -> tuple[float, float | None]:

@@ -30,6 +30,7 @@ from consumer.processing.lending.greenlets import outside_loop
 from consumer.processing.lending.leftovers import Attempt, current_attempt
 from consumer.processing.lending.loan import Hook, Loan, current_loan
 from consumer.processing.outcomes import JobResult
+from consumer.processing.transactions import HookFailure
 from outbox.envelope import Envelope
 from outbox.errors import HandlerMisuse
 
@@ -88,7 +89,7 @@ class HandlerInvocation:
             raise psycopg.OperationalError("the connection was lost and the handler caught the error; let it propagate")
         return result_of(result, is_job=is_job)
 
-    def close(self, *, committed: bool | None) -> list[Exception]:
+    def close(self, *, committed: bool | None) -> list[HookFailure]:
         """Run the hooks of the commit or the rollback, and return their errors. A commit in doubt runs neither."""
         self._attempt.settle(is_committed=bool(committed))
         hooks: Sequence[Hook] = ()
@@ -96,12 +97,13 @@ class HandlerInvocation:
             hooks = self.loan.hooks
         elif committed is False:
             hooks = self._scope.rollback_hooks()
-        steps: list[Callable[[], object]] = []
-        for hook in hooks:
-            steps.append(partial(outside_loop, hook.context.run, self._call_hook, hook))
+        failures = []
+        for hook in list(hooks):
+            for error in call_each([partial(outside_loop, hook.context.run, self._call_hook, hook)]):
+                failures.append(HookFailure(error, has_lost_work=bool(committed) and not hook.is_robust))
         if self._scope.needs_closing:
-            steps.append(partial(self._scope.close, committed=committed))
-        return call_each(steps)
+            failures += map(HookFailure, call_each([partial(self._scope.close, committed=committed)]))
+        return failures
 
     def _hides_conflict(self, error: Exception) -> bool:
         """Whether a serialization failure has doomed the transaction, but the handler's error does not show it."""

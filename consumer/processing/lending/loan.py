@@ -43,11 +43,16 @@ is_separate: ContextVar[bool] = ContextVar("is_separate", default=False)
 
 @dataclass(frozen=True, slots=True)
 class Hook:
-    """A function that waits for the event's commit, and where the application's commit would have called it."""
+    """A function that waits for the event's commit, and where the application's commit would have called it.
+
+    Attributes:
+        is_robust: The application can do without its work, so its failure is only logged.
+    """
 
     function: Callable[[], object]
     context: Context = field(default_factory=copy_context)
     needs_loop: bool = field(default_factory=is_on_loop)
+    is_robust: bool = False
 
 
 class Loan:

@@ -14,6 +14,7 @@ from outbox.diagnostics.models import DEFAULT_THRESHOLDS, Thresholds
 from outbox.text.counts import LowerBound, format_count
 from outbox.transport import topic_of
 from outbox.transport.reports import (
+    HOOK_FAILED,
     LOST,
     LOST_APPLIED,
     MISSING_VERSION_CAUSES,
@@ -96,6 +97,7 @@ def _processing_problems(consumer: ConsumerStatus, thresholds: Thresholds) -> It
             f"Run `consumer waiting {name}`.{database_note(consumer)}",
         ).about(name, _topics(parked))
     yield from _lost_events(consumer)
+    yield from _failed_hooks(consumer)
     yield from reuse_problems(consumer)
     yield from copy_problems(consumer)
     yield from (gap_problem(gap).about(name, [topic_of(gap.stream)]) for gap in consumer.gaps)
@@ -173,6 +175,18 @@ def _lost_events(consumer: ConsumerStatus) -> Iterator[Finding]:
             f"List them with `consumer dead list {name} --reason {LOST}`. Repeat the changes in the producer if they "
             f"are needed, then discard them.{database_note(consumer)}",
         ).about(name)
+
+
+def _failed_hooks(consumer: ConsumerStatus) -> Iterator[Finding]:
+    name = consumer.name
+    if notices := [each for each in consumer.failures if each.cause == HOOK_FAILED]:
+        applied = describe(notices, failures.failure_noun(consumer), " with a failed commit hook")
+        yield error(
+            "hook-failed",
+            f"consumer {name} has applied {applied}",
+            f"List the notices with `consumer dead list {name} --reason {HOOK_FAILED}`. Hooks are not retried, so do "
+            f"their work yourself, then discard the notices.{database_note(consumer)}",
+        ).about(name, _topics(notices))
 
 
 def refused_outbox(name: str, topics: list[str], note: str = "") -> Finding:

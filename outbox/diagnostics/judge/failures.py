@@ -10,10 +10,12 @@ from outbox.diagnostics.models import Thresholds
 from outbox.envelope import is_queue
 from outbox.text.counts import LowerBound, format_count
 from outbox.text.formatting import format_duration, plain
-from outbox.transport.reports import LOST, LOST_APPLIED, VERSION_REUSED, ConsumerStatus, FailureSummary
+from outbox.transport.reports import HOOK_FAILED, LOST, LOST_APPLIED, VERSION_REUSED, ConsumerStatus, FailureSummary
 
 #: Error classes, and tasks, named per description.
 _MAX_NAMES: Final = 3
+#: The reasons of dead letters that have their own problems.
+_REPORTED_SEPARATELY: Final = (LOST, LOST_APPLIED, HOOK_FAILED)
 #: The wording of the stored reason codes that do not explain themselves.
 _REASONS: Final = {
     "attempts": "no attempts left",
@@ -30,6 +32,7 @@ _REASONS: Final = {
     "rejected": "rejected by the handler",
     "restored": "missing from a restored database",
     "too_large": "too large to retry",
+    HOOK_FAILED: "applied, but a commit hook failed",
     VERSION_REUSED: "reused version",
     LOST: "lost by the outbox",
     LOST_APPLIED: "applied, then lost by the outbox",
@@ -116,8 +119,8 @@ def are_dead_letters_failing(consumer: ConsumerStatus, thresholds: Thresholds) -
 
 
 def in_state(consumer: ConsumerStatus, state: str) -> list[FailureSummary]:
-    """Return the consumer's failures in a state, without lost events, which no handler caused."""
-    return [each for each in consumer.failures if each.state == state and each.cause not in (LOST, LOST_APPLIED)]
+    """Return the consumer's failures in a state, without those that no handler caused."""
+    return [each for each in consumer.failures if each.state == state and each.cause not in _REPORTED_SEPARATELY]
 
 
 def failure_noun(consumer: ConsumerStatus) -> str:

@@ -47,7 +47,7 @@ BY_HARM: Final = (
     *("outbox-refused", "consumer-absent", "consumer-stalled", "consumer-paused"),
     *("schedule-overdue", "schedule-blocked", "schedule-ahead", "operator-pause", "stream-paused"),
     # Failures.
-    *("consumer-failing", "dead-letters", "version-reused", "events-parked"),
+    *("consumer-failing", "dead-letters", "hook-failed", "version-reused", "events-parked"),
     *("schedule-blocked:warning", "consumer-retrying"),
     # Delays.
     *("backlog-old:warning", "delayed-overdue:warning"),

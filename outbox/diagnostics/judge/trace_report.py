@@ -19,7 +19,7 @@ from outbox.text.counts import format_count
 from outbox.text.formatting import format_duration
 from outbox.transport import JobState, queue_of
 from outbox.transport.naming import outbox_of
-from outbox.transport.reports import GapSummary
+from outbox.transport.reports import HOOK_FAILED, GapSummary
 
 #: Longer delays are reported as problems.
 _OVERDUE_SECONDS = 5.0
@@ -344,6 +344,10 @@ def _consumed(found: Trace) -> Iterator[TraceStep]:
         yield TraceStep(None, "consumer", "no consumer has subscribed yet", "open", do)
     for past in found.history or ():
         failure = _describe_failure(past.attempts, past.error or past.error_class)
+        if past.reason == HOOK_FAILED:
+            text = f"a commit hook of {past.consumer} failed; its notice was discarded"
+            yield TraceStep(past.failed_at, "consumer", text, "past", consumer=past.consumer)
+            continue
         text = f"dead-lettered by {past.consumer} ({describe_reason(past.reason)}){failure}"
         yield TraceStep(past.failed_at, "consumer", text, "past", consumer=past.consumer)
         yield TraceStep(past.acted_at, "consumer", f"{past.action} for {past.consumer}", "past", consumer=past.consumer)
@@ -364,6 +368,9 @@ def _consumed(found: Trace) -> Iterator[TraceStep]:
             f"see: consumer dead show {dead.consumer} {dead.number}; "
             f"then: consumer dead requeue {dead.consumer} --id {dead.number}"
         )
+        if dead.reason == HOOK_FAILED:
+            text = f"a commit hook of {dead.consumer} failed, which left notice number {dead.number}: {dead.error}"
+            do = f"do the hook's work; then: consumer dead discard {dead.consumer} --id {dead.number}"
         yield TraceStep(dead.last_failed_at, "consumer", text, "wrong", do, dead.consumer, dead.number)
 
 

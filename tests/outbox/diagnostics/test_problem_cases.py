@@ -250,6 +250,11 @@ CASES = {
         "not applied": (reporting(failures=failures("dead", 10, cause=LOST, recent=10)), "error"),
         "another cause": (reporting(failures=failures("dead")), None, {"dead-letters": "error"}),
     },
+    "hook-failed": {
+        "a notice": (reporting(failures=failures("dead", cause="hook_failed")), "error"),
+        "many notices": (reporting(failures=failures("dead", 1000, cause="hook_failed", recent=1000)), "error"),
+        "another cause": (reporting(failures=failures("dead")), None, {"dead-letters": "error"}),
+    },
     "redis-data-lost": {
         "stream on a cluster node that is down": (subscriber(foreign=ForeignFacts(unreadable={TOPIC})), None),
         "lost stream of a consumer that has moved": (

@@ -76,8 +76,8 @@ def failure(reason="failed", error_class="KeyError", **fields):
     return [FailureRecord(NAME, 7, TOPIC, reason, 2, error_class, error_class, ago(50), ago(40), None, **fields)]
 
 
-def history(action):
-    return [PastFailure(NAME, "rejected", 1, "Reject", None, ago(50), action, ago(40))]
+def history(action, reason="rejected"):
+    return [PastFailure(NAME, reason, 1, "Reject", None, ago(50), action, ago(40))]
 
 
 def stale(version, event_id=OTHER_ID, *, age=10, is_reused=False, skipped=(), type="saved"):
@@ -229,6 +229,8 @@ CASES = {
         ),
         "dead": (traced(ledger=ledger("dead"), dead=failure("attempts")), "wrong", "dead requeue store --id 7"),
         "discarded": (traced(ledger=ledger("dead"), history=history("discarded")), "past", "discarded for store"),
+        "failed hook": (traced(ledger=ledger("applied"), dead=failure("hook_failed")), "wrong", "discard store --id 7"),
+        "discarded notice": (traced(history=history("discarded", "hook_failed")), "past", "notice was discarded"),
         "dead letter has expired": (traced(ledger=ledger("dead")), "past", "has been discarded or has expired"),
         "requeued and applied": (traced(ledger=ledger(), history=history("requeued")), "done", "applied by store"),
         "stale": (stale(3), "done", f"the key is now at version 3, from event {OTHER_ID}"),

@@ -252,7 +252,7 @@ class _DjangoScope(Scope):
 
     def _on_commit(self, register: Callable[..., None], func: Callable[[], object], robust: bool = False) -> None:
         if callable(func) and not self.session.in_atomic_block:  # Django would call it now, before the event commits
-            register(partial(self._defer, func), robust)
+            register(partial(self._defer, func, is_robust=robust), robust)
         else:
             register(func, robust)
 
@@ -271,9 +271,9 @@ class _DjangoScope(Scope):
                 raise
 
         for _, _, is_robust in callbacks:
-            self._defer(partial(call_next, is_robust))
+            self._defer(partial(call_next, is_robust), is_robust=is_robust)
 
-    def _defer(self, callback: Callable[[], object]) -> None:
+    def _defer(self, callback: Callable[[], object], *, is_robust: bool) -> None:
         restore_state = self._history.record()
 
         def call() -> None:
@@ -281,7 +281,7 @@ class _DjangoScope(Scope):
             _reset_extension(self.session)
             callback()
 
-        self.loan.hooks.append(Hook(call, needs_loop=False))
+        self.loan.hooks.append(Hook(call, needs_loop=False, is_robust=is_robust))
 
 
 def _reset_extension(wrapper: Any) -> None:

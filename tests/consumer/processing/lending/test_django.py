@@ -226,6 +226,14 @@ def test_callbacks_after_one_that_fails(bank, robust, expected):
 
     assert run(bank, new_consumer(), work) == ["applied"]
     assert called == expected
+    assert bank.column("SELECT reason FROM dead_letters") == ([] if robust else ["hook_failed"])
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("robust", [False, True])
+def test_failed_callback_outside_an_atomic_block_leaves_a_notice_unless_it_is_robust(bank, robust):
+    assert run(bank, new_consumer(), lambda event: transaction.on_commit(lambda: 1 / 0, robust=robust)) == ["applied"]
+    assert bank.column("SELECT reason FROM dead_letters") == ([] if robust else ["hook_failed"])
 
 
 @pytest.mark.long
