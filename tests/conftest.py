@@ -66,7 +66,7 @@ def _loop_clock(request: pytest.FixtureRequest) -> Iterator[None]:
 @pytest.fixture(autouse=True)
 def _logging() -> Iterator[None]:
     """Undo the logging configuration of commands that run in the test process."""
-    loggers = [logging.getLogger(name) for name in ("", "outbox", "consumer")]
+    loggers = [logging.getLogger(name) for name in ("", "outbox", "consumer", "httpx", "httpx2", "urllib3")]
     before = [logger.level for logger in loggers]
     yield
     for logger, level in zip(loggers, before, strict=True):

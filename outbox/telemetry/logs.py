@@ -30,6 +30,8 @@ from outbox.text.redaction import redact
 
 _log = Logger("outbox")
 _PACKAGES: Final = ("outbox", "consumer")
+#: These log URLs at INFO, and a URL can contain a customer's token. requests and botocore log through urllib3.
+_HTTP_CLIENTS: Final = ("httpx", "httpx2", "urllib3")
 
 
 class LogFormat(enum.StrEnum):
@@ -182,7 +184,8 @@ def configure_logging(level: str, log_format: LogFormat = LogFormat.TEXT) -> Non
     """Set the log levels and log to standard error, one line per record. Existing handlers are kept.
 
     Args:
-        level: ``debug``, ``info``, ``warning`` or ``error``. Other libraries never log below ``info``.
+        level: ``debug``, ``info``, ``warning`` or ``error``. Other libraries never log below ``info``, and HTTP
+            clients not below ``warning``, unless the application gives their loggers a level.
 
     Raises:
         typer.BadParameter: The level is unknown.
@@ -193,6 +196,9 @@ def configure_logging(level: str, log_format: LogFormat = LogFormat.TEXT) -> Non
     logging.getLogger().setLevel(max(numeric, logging.INFO))
     for name in _PACKAGES:
         logging.getLogger(name).setLevel(numeric)
+    for client in map(logging.getLogger, _HTTP_CLIENTS):
+        if client.level == logging.NOTSET:
+            client.setLevel(max(numeric, logging.WARNING))
     # The pool logs a long traceback for a lost connection, which is already reported in one line.
     logging.getLogger("sqlalchemy.pool").setLevel(logging.CRITICAL)
     install_console_handler(log_format)

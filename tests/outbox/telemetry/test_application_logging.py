@@ -9,6 +9,8 @@ import subprocess
 import sys
 from pathlib import Path
 
+import httpx
+import httpx2
 import pytest
 
 from outbox.telemetry.logs import LogFormat, configure_logging, install_console_handler
@@ -117,3 +119,28 @@ def test_python_warnings_are_json_records() -> None:
     first, second = map(json.loads, done.stderr.splitlines())
     assert "during the import" in first["message"]
     assert "in a handler" in second["message"]
+
+
+@pytest.mark.parametrize("client", [httpx, httpx2], ids=lambda module: module.__name__)
+@pytest.mark.parametrize("own_level", [None, "before", "after"])
+def test_http_client_logs_urls_only_if_the_application_sets_its_level(client, own_level, capsys):
+    logger = logging.getLogger(client.__name__)
+    logger.setLevel(logging.INFO if own_level == "before" else logging.NOTSET)
+    configure_logging("debug")
+    if own_level == "after":
+        logger.setLevel(logging.INFO)
+    install_console_handler(LogFormat.TEXT)
+    with client.Client(transport=client.MockTransport(lambda _: client.Response(204))) as session:
+        session.post("http://127.0.0.1/hooks/made-up-token")
+    logging.getLogger("shop").info("delivered")
+    output = capsys.readouterr().err
+    assert "delivered" in output
+    assert ("made-up-token" in output) == bool(own_level)
+
+
+@pytest.mark.parametrize(("level", "expected"), [("info", logging.WARNING), ("error", logging.ERROR)])
+def test_level_of_urllib3(level, expected):
+    """It logs both URLs of a redirect at INFO."""
+    logging.getLogger("urllib3").setLevel(logging.NOTSET)
+    configure_logging(level)
+    assert logging.getLogger("urllib3.poolmanager").getEffectiveLevel() == expected
