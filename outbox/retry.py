@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import contextlib
 import logging
-import os
 import random
 import threading
 from collections.abc import Callable
@@ -24,8 +23,6 @@ _REMIND_SECONDS: Final = 30.0
 #: SQLSTATE prefixes that indicate a server problem rather than a bad statement: connection (08), resources (53),
 #: operator intervention and shutdown (57P), system (58), and demotion to a read-only replica (25006).
 UNAVAILABLE_SQLSTATES: Final = ("08", "53", "57P", "58", "25006")
-#: Internal: the process ID of the command that started this one.
-PARENT_VARIABLE: Final = "_OUTBOX_PARENT"
 
 
 class Stop:
@@ -55,14 +52,6 @@ class Stop:
         if not self._stopped:
             self._wake.acquire(timeout=seconds)
         return self._stopped
-
-
-def is_supervised() -> bool:
-    """Return whether a running command started this process. If so, a repeated stop signal is not a demand to exit.
-
-    A service manager may signal every process, and the command then passes its own signal on.
-    """
-    return os.environ.get(PARENT_VARIABLE) == str(os.getppid())
 
 
 def is_database_unavailable(error: BaseException | None) -> bool:

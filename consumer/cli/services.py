@@ -83,7 +83,8 @@ def run(
 
     Every process runs all the listed consumers, with the same settings.
 
-    After SIGTERM, running handlers have CONSUMER_DRAIN_SECONDS to finish; a second signal exits immediately.
+    After SIGTERM or Ctrl-C, running handlers have CONSUMER_DRAIN_SECONDS to finish. Only a second Ctrl-C (SIGINT)
+    exits immediately.
 
     Exit code 70: a handler could not be interrupted after its timeout_seconds. 75: the drain timed out and unfinished
     deliveries were released. 78: with --strict, a startup check failed.

@@ -27,7 +27,6 @@ from consumer.worker.shared_state import WorkerState
 from outbox import clock
 from outbox.loggers import Logger
 from outbox.postgres import schema as schemas
-from outbox.retry import is_supervised
 from outbox.telemetry.endpoint import MetricsRenderer
 from outbox.telemetry.health import Heartbeat
 
@@ -88,13 +87,14 @@ class Supervisor:
         self._monitor: int | None = None
         self._monitor_due = 0.0
         self._preflight_pid: int | None = None
-        self._stop_requests = 0
+        self._is_stopping = False
+        self._is_interrupted = False
         self._kill_at = float("inf")
         self._exit_code = 0
         self._forker = Forker()
 
     def run(self) -> int:
-        """Run until SIGTERM, SIGINT or a fatal error in a child. A second signal kills the children.
+        """Run until SIGTERM, SIGINT or a fatal error in a child. A second SIGINT kills the children.
 
         Returns:
             The highest exit code among children that were not replaced; 128 plus the signal number for a killed child.
@@ -110,12 +110,12 @@ class Supervisor:
                     self._start(slot)
                 self._log_start()
             else:
-                self._stop_requests += 1
-            while not self._stop_requests or self._application_pids():
+                self._is_stopping = True
+            while not self._is_stopping or self._application_pids():
                 self._wait()
                 self._reap()
                 for slot in self._slots:
-                    if slot.pid is None and not self._stop_requests and clock.monotonic() >= slot.due:
+                    if slot.pid is None and not self._is_stopping and clock.monotonic() >= slot.due:
                         self._start(slot)
         return self._exit_code
 
@@ -155,7 +155,7 @@ class Supervisor:
 
     def _ensure_monitor(self) -> None:
         """Start the health and metrics process if it is enabled and not running."""
-        wanted = self._is_monitored and not self._stop_requests
+        wanted = self._is_monitored and not self._is_stopping
         if wanted and self._monitor is None and clock.monotonic() >= self._monitor_due:
             self._monitor_due = clock.monotonic() + _RESTART_SECONDS
             loops = heartbeats([consumer for slot in self._slots for consumer in slot.consumers]) | self._other_loops
@@ -184,7 +184,7 @@ class Supervisor:
         while self._is_strict and self._preflight_pid is not None:
             self._wait()
             self._reap()
-        return bool(self._slots) and not self._exit_code and not self._stop_requests
+        return bool(self._slots) and not self._exit_code and not self._is_stopping
 
     def _configure(self, description: children.Description) -> None:
         self._description = description
@@ -206,23 +206,38 @@ class Supervisor:
     def _wait(self, *descriptors: int) -> None:
         """Wait for a signal, a child's exit, a readable descriptor or the next deadline."""
         now = clock.monotonic()
-        restarts = [slot.due for slot in self._slots if slot.due and slot.pid is None and not self._stop_requests]
+        restarts = [slot.due for slot in self._slots if slot.due and slot.pid is None and not self._is_stopping]
         timeout = max(0.0, min([*restarts, self._kill_at, now + _POLL_SECONDS]) - now)
         for number in self._forker.wait(timeout, *descriptors):
-            if number in (signal.SIGTERM, signal.SIGINT) and not (self._stop_requests and is_supervised()):
+            if number == signal.SIGTERM:
                 self._stop()
+            elif number == signal.SIGINT:
+                self._interrupt()
         if clock.monotonic() >= self._kill_at:
-            self._stop()
+            self._kill()
+
+    def _interrupt(self) -> None:
+        if self._is_interrupted:
+            self._kill()
+        self._is_interrupted = True
+        self._stop()
 
     def _stop(self) -> None:
-        """Send the children SIGTERM on the first call, and SIGKILL on later calls."""
-        self._stop_requests += 1
+        """Start the drain, unless it has started."""
+        if self._is_stopping:
+            return
+        self._is_stopping = True
         self._kill_at = clock.monotonic() + self._drain_seconds + _GRACE_SECONDS
         for slot in self._slots:
             for state in slot.states:
                 state.mark_supervisor_stopping()
         for pid in self._application_pids():
-            os.kill(pid, signal.SIGTERM if self._stop_requests == 1 else signal.SIGKILL)
+            os.kill(pid, signal.SIGTERM)
+
+    def _kill(self) -> None:
+        self._kill_at = float("inf")
+        for pid in self._application_pids():
+            os.kill(pid, signal.SIGKILL)
 
     def _reap(self) -> None:
         """Reap exited children and handle their exit codes."""
@@ -231,14 +246,14 @@ class Supervisor:
             slot = next((slot for slot in self._slots if slot.pid == pid), None)
             if pid == self._monitor:
                 self._monitor = None
-                if not self._stop_requests:
+                if not self._is_stopping:
                     _log.warning(
                         "the health and metrics process exited; restarting",
                         extra={"action": "monitor_ended", "exit_code": code},
                     )
             elif pid == self._preflight_pid:
                 self._preflight_pid = None
-                if self._is_strict and not self._stop_requests:
+                if self._is_strict and not self._is_stopping:
                     self._exit_code = _exit_code(code)
             elif slot is not None:
                 slot.pid = None
@@ -258,12 +273,11 @@ class Supervisor:
 
     def _handle_exit(self, slot: _Slot, pid: int, code: int) -> None:
         failed = any(state.has_failed for state in slot.states)
-        if self._stop_requests and code == -signal.SIGTERM:  # it had not yet installed its signal handler
+        if self._is_stopping and code == -signal.SIGTERM:  # it had not yet installed its signal handler
             return
-        if self._stop_requests or failed:
+        if self._is_stopping or failed:
             self._exit_code = max(self._exit_code, _exit_code(code))
-            if not self._stop_requests:
-                self._stop()
+            self._stop()
             return
         crashes = record_crash(slot.consumers)
         self._schedule_restart(slot, counted_crash=any(crash.explained for crash in crashes))

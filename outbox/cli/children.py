@@ -14,15 +14,18 @@ from contextlib import suppress
 from typing import Final, Self
 
 from outbox.cli.interpreter import python_command
-from outbox.retry import PARENT_VARIABLE, Stop, is_supervised
+from outbox.retry import Stop
 from outbox.settings.values import clean
 from outbox.telemetry.health import HEARTBEAT_BYTES
 from outbox.telemetry.logs import print_error
 
 _POLL_SECONDS: Final = 0.5
 _RELAY_STOP_SECONDS: Final = 3.0
-#: Stops the child when the parent's pipe closes, even if the parent was killed.
-_GUARD: Final = 'read _; kill -TERM "$1" 2>/dev/null'
+#: Acts when the parent's pipe closes, even if the parent was killed. It stops the child, or kills the child's process
+#: group if the parent has written a line to say that it was already waiting for the child to stop.
+_GUARD: Final = 'if read _; then read _; kill -s KILL -- "-$1"; else kill -s TERM "$1"; fi 2>/dev/null'
+#: The process ID of the command that started this one.
+_PARENT_VARIABLE: Final = "_OUTBOX_PARENT"
 #: The inherited descriptor of the file that holds the relay's heartbeat.
 _HEARTBEAT_VARIABLE: Final = "_OUTBOX_RELAY_HEARTBEAT"
 
@@ -41,7 +44,7 @@ class ChildCommand:
         heartbeat_file = heartbeat_file or _inherited_heartbeat_file()
         self.name = " ".join((package, *arguments[:1]))
         self._stop_seconds = stop_seconds
-        variables = {PARENT_VARIABLE: str(os.getpid()), _HEARTBEAT_VARIABLE: str(heartbeat_file or "")}
+        variables = {_PARENT_VARIABLE: str(os.getpid()), _HEARTBEAT_VARIABLE: str(heartbeat_file or "")}
         command = python_command(package, *arguments, variables=variables)
         self._process = subprocess.Popen(
             command.arguments,
@@ -50,7 +53,10 @@ class ChildCommand:
             start_new_session=True,
         )
         self._guard = subprocess.Popen(
-            ["/bin/sh", "-c", _GUARD, "sh", str(self._process.pid)], stdin=subprocess.PIPE, start_new_session=True
+            ["/bin/sh", "-c", _GUARD, "sh", str(self._process.pid)],
+            stdin=subprocess.PIPE,
+            bufsize=0,
+            start_new_session=True,
         )
 
     def exit_code(self) -> int | None:
@@ -65,7 +71,12 @@ class ChildCommand:
         return 128 - code if code < 0 else code
 
     def stop(self) -> None:
-        """Stop the child and wait for it to exit."""
+        """Stop the child and wait for it to exit. If this process ends meanwhile, as on a second Ctrl-C, so does it."""
+        assert self._guard.stdin is not None
+        if self.exit_code() is not None:
+            return
+        with suppress(BrokenPipeError):  # a signal to every process has ended the guard
+            self._guard.stdin.write(b"\n")
         self._process.terminate()
         try:
             self._process.wait(self._stop_seconds)
@@ -83,7 +94,8 @@ class ChildCommand:
 
 def _inherited_heartbeat_file() -> int | None:
     number = os.environ.get(_HEARTBEAT_VARIABLE)
-    return int(number) if number and is_supervised() else None  # a handler's subprocess inherits only the variable
+    is_child = os.environ.get(_PARENT_VARIABLE) == str(os.getppid())  # a handler's subprocess has only the variables
+    return int(number) if number and is_child else None
 
 
 def relay_heartbeat_memory() -> memoryview | None:

@@ -314,22 +314,21 @@ def report(findings: Sequence[Finding], *, as_json: bool, strict: bool, everythi
 
 
 def stop_on_signals(stop: Callable[[], None]) -> None:
-    """Stop gracefully on the first SIGTERM or SIGINT, and exit immediately on the second."""
-    from outbox.retry import is_supervised
+    """Call `stop` on each SIGTERM and on the first SIGINT. A second SIGINT ends the process.
 
-    def second(signum: int, _frame: object) -> None:
-        if not is_supervised():
-            os._exit(128 + signum)
+    A repeated SIGTERM is no demand to exit: a platform may send several, and a parent command passes on its own.
+    """
 
-    def first(_signum: int, _frame: object) -> None:
-        # For a container's PID 1, the kernel ignores signals that have no handler.
-        then = second if os.getpid() == 1 or is_supervised() else signal.SIG_DFL
-        signal.signal(signal.SIGTERM, then)
-        signal.signal(signal.SIGINT, then)
+    def exit_now(number: int, _frame: object) -> None:
+        os._exit(128 + number)
+
+    def interrupt(_number: int, _frame: object) -> None:
+        # The default action also works while C code runs, but the kernel omits it for a container's PID 1.
+        signal.signal(signal.SIGINT, exit_now if os.getpid() == 1 else signal.SIG_DFL)
         stop()
 
-    signal.signal(signal.SIGTERM, first)
-    signal.signal(signal.SIGINT, first)
+    signal.signal(signal.SIGTERM, lambda _number, _frame: stop())
+    signal.signal(signal.SIGINT, interrupt)
 
 
 def signal_flag() -> Stop:

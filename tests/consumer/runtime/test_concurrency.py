@@ -212,14 +212,14 @@ def test_hung_handler_determines_the_exit_code(site: ConsumerHarness) -> None:
 
 
 @pytest.mark.long
-def test_second_signal_kills_the_children(site: ConsumerHarness) -> None:
+def test_second_sigint_kills_the_children(site: ConsumerHarness) -> None:
     parent = start_consumer(site, "--processes", "2")
     pids = wait_for_processes(site, 2)
     (event,) = send(site, "hang")
     eventually(lambda: starts(site)[event])
-    parent.terminate()
+    parent.send_signal(signal.SIGINT)
     eventually(lambda: len(children(parent)) == 1)
-    parent.terminate()
+    parent.send_signal(signal.SIGINT)
     assert parent.wait(60) == 128 + signal.SIGKILL
     assert all(map(has_exited, pids))
 

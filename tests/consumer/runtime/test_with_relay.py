@@ -1,4 +1,4 @@
-"""``consumer run --relay``, as real processes."""
+"""``consumer run --relay``, and the signals that stop each form of the command, as real processes."""
 
 import json
 import signal
@@ -52,9 +52,12 @@ class WorkerWithRelay(ExitStack):
         (folder / "shop.py").write_text(APPLICATION)
 
     def start(self, *options, **variables):
+        return self.spawn("consumer", "run", "shop:shop", "--relay", *options, **variables)
+
+    def spawn(self, *command, **variables):
         with (self.folder / "log").open("a") as log:
             process = self.popen(
-                [sys.executable, "-m", "consumer", "run", "shop:shop", "--relay", *options], cwd=self.folder,
+                [sys.executable, "-m", *command], cwd=self.folder,
                 env=environment() | self._variables | {name: str(value) for name, value in variables.items()},
                 stdout=log, stderr=log,
             )  # fmt: skip
@@ -192,3 +195,51 @@ def test_reload_restarts_only_the_consumers(site):
     assert relay_of(process) == relay
     process.terminate()
     assert process.wait(60) == 0
+
+
+COMMANDS = pytest.mark.parametrize(
+    "options",
+    [
+        [],
+        ["--processes=2"],
+        pytest.param(["--relay"], marks=pytest.mark.extended),
+        ["--relay", "--reload", "--processes=2"],
+    ],
+    ids=lambda options: " ".join(options) or "plain",
+)
+
+
+def start_draining(site, port, options, number):
+    """Start the command, signal it while a handler runs, and return it once the worker has begun to stop."""
+    if "--relay" not in options:
+        site.spawn("outbox", "relay")
+    process = site.spawn("consumer", "run", "shop:shop", *options, CONSUMER_DRAIN_SECONDS=100, CONSUMER_HTTP_PORT=port)
+    site.record(type="slow")
+    eventually((site.folder / "running").exists)
+    eventually(lambda: health(port, "/readyz")[0] == 200, ignoring=(OSError,))
+    process.send_signal(number)
+    eventually(lambda: health(port, "/readyz")[0] == 503)
+    return process
+
+
+@COMMANDS
+def test_repeated_sigterm_and_one_sigint_do_not_end_the_drain(site, port, options):
+    process = start_draining(site, port, options, signal.SIGTERM)
+    for number in (signal.SIGTERM, signal.SIGINT, signal.SIGTERM):
+        for each in (process, *descendants(process)):  # as a platform does that signals every process
+            with suppress(psutil.NoSuchProcess):
+                each.send_signal(number)
+        assert health(port, "/readyz")[0] == 503
+    (site.folder / "finish").touch()
+    assert process.wait(60) == 0
+    assert site.has_applied_each_once()
+
+
+@COMMANDS
+def test_second_sigint_ends_every_process(site, port, options):
+    process = start_draining(site, port, options, signal.SIGINT)
+    children = descendants(process)
+    process.send_signal(signal.SIGINT)
+    assert process.wait(60) != 0
+    eventually(lambda: have_ended(children))
+    assert not site.has_applied_each_once()
