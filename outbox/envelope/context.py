@@ -8,13 +8,14 @@ from __future__ import annotations
 
 import copy
 import gc
+import sys
 import threading
 import uuid
 import warnings
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import AsyncGenerator, Awaitable, Callable, Mapping
 from contextlib import AbstractContextManager, suppress
-from contextvars import ContextVar, Token
-from typing import Final, NamedTuple, TypeVar, overload
+from contextvars import ContextVar, Token, copy_context
+from typing import Any, Final, NamedTuple, TypeVar, overload
 
 from outbox.envelope.events import Event
 from outbox.envelope.validation import JOB_HEADERS, MAX_HEADERS, check_header, key_text
@@ -44,9 +45,30 @@ _interrupted: dict[int, _State] = {}
 
 
 def hide_from_finalizers() -> None:
-    """From now on, give an empty context to code that the garbage collector runs, which may be another request's."""
+    """From now on, give an empty context to code that the garbage collector runs, which may be another request's.
+
+    Call it for each request, because an event loop sets its thread's hooks for async generators whenever it starts.
+    """
     if _note_collection not in gc.callbacks:
         gc.callbacks.append(_note_collection)
+    finalizer = sys.get_asyncgen_hooks().finalizer
+    if finalizer is not None and not isinstance(finalizer, _GeneratorFinalizer):
+        sys.set_asyncgen_hooks(finalizer=_GeneratorFinalizer(finalizer))
+
+
+class _GeneratorFinalizer:
+    """Calls an event loop's hook for an abandoned async generator, in a context that has only the visible values.
+
+    The hook closes the generator after the collection has ended, in a task that has a copy of the hook's context.
+    """
+
+    def __init__(self, hook: Callable[[AsyncGenerator[Any, Any]], None]) -> None:
+        self._hook = hook
+
+    def __call__(self, generator: AsyncGenerator[Any, Any]) -> None:
+        context = copy_context()
+        context.run(_state.set, _visible_state())
+        context.run(self._hook, generator)
 
 
 def _note_collection(phase: str, _statistics: object) -> None:

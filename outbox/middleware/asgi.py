@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable, MutableMapping
 from typing import Any
 
-from outbox.envelope.context import SeparateContext, hide_from_finalizers
+from outbox.envelope.context import SeparateContext
 from outbox.middleware.request import start_request
 
 
@@ -17,7 +17,6 @@ class ASGIMiddleware:
 
     def __init__(self, app: Callable[..., Awaitable[None]]) -> None:
         self.app = app
-        hide_from_finalizers()  # if a client disconnects, Starlette leaves the response's generator to the collector
 
     async def __call__(
         self,

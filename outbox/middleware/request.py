@@ -7,7 +7,7 @@ import uuid
 from collections.abc import MutableMapping
 from typing import Any, Final
 
-from outbox.envelope.context import REQUEST_ID, SeparateContext, current_context
+from outbox.envelope.context import REQUEST_ID, SeparateContext, current_context, hide_from_finalizers
 
 _VALID_ID: Final = re.compile(r"[A-Za-z0-9._-]{1,64}")
 #: The key that marks a request which has passed through a middleware of this package.
@@ -21,6 +21,7 @@ def start_request(environment: MutableMapping[str, Any], request_id: str) -> Sep
         environment: The ASGI scope or the WSGI environment.
         request_id: The header `X-Request-ID`, in which a client can send anything.
     """
+    hide_from_finalizers()  # for example, Starlette leaves the generator of an abandoned stream to the collector
     if not _VALID_ID.fullmatch(request_id):
         request_id = str(uuid.uuid4())
     values = {REQUEST_ID: request_id}

@@ -3,20 +3,22 @@
 import asyncio
 import gc
 import io
+import sys
 import uuid
 from contextlib import asynccontextmanager
 from wsgiref.util import FileWrapper
 
 import flask
 import pytest
+import uvloop
 from django.conf import settings
-from django.http import FileResponse, HttpRequest, StreamingHttpResponse
+from django.http import FileResponse, HttpRequest, HttpResponse, StreamingHttpResponse
 from django.utils.functional import empty
 from fastapi import Depends, FastAPI, WebSocket
 from fastapi.testclient import TestClient
 
 from outbox import InvalidEvent, SettingsError, context
-from outbox.envelope.context import RestoredContext, current_context
+from outbox.envelope.context import RestoredContext, _note_collection, current_context
 from outbox.middleware import ASGIMiddleware, DjangoMiddleware, WSGIMiddleware
 
 
@@ -271,3 +273,85 @@ def test_generator_that_is_collected_during_another_request_does_not_see_its_ten
 
     assert TestClient(app).get("/").json() == "globex"
     assert seen == [None, {"tenant": "acme"}]
+
+
+async def asgi_request(view):
+    await ASGIMiddleware(lambda *_: view())({"type": "http", "headers": []}, None, None)
+
+
+async def django_request(view):
+    async def get_response(request):
+        await view()
+        return HttpResponse()
+
+    await DjangoMiddleware(get_response)(HttpRequest())
+
+
+@pytest.fixture
+def no_automatic_collection():
+    """Keep new objects in the youngest generation, which is cheap to collect."""
+    gc.disable()
+    yield
+    gc.enable()
+
+
+@pytest.mark.usefixtures("no_automatic_collection")
+@pytest.mark.parametrize("new_loop", [asyncio.new_event_loop, uvloop.new_event_loop], ids=["asyncio", "uvloop"])
+@pytest.mark.parametrize("serve", [asgi_request, django_request])
+@pytest.mark.parametrize(("ends", "expected"), [("dropped", "acme"), ("collected", None), ("in a thread", None)])
+def test_abandoned_async_generator_never_has_another_requests_tenant(new_loop, serve, ends, expected):
+    async def main():
+        closed_with = asyncio.Future()
+
+        async def export():
+            try:
+                yield b"row"
+            finally:
+                await asyncio.sleep(0)
+                closed_with.set_result(context.get("tenant"))
+
+        async def abandon():
+            authenticate()
+            references = [export()]
+            await anext(references[0])
+            if ends != "dropped":
+                references.append(references)
+
+        async def collect():
+            context.bind_request(tenant="globex")
+            if ends == "in a thread":
+                await asyncio.to_thread(gc.collect, 0)
+            else:
+                gc.collect(0)
+            assert tenant() == b"globex"
+
+        await serve(abandon)
+        hooks = sys.get_asyncgen_hooks()
+        await serve(collect)
+        assert sys.get_asyncgen_hooks() == hooks
+        return await asyncio.wait_for(closed_with, 30)
+
+    hooks_before = sys.get_asyncgen_hooks()
+    with asyncio.Runner(loop_factory=new_loop) as runner:
+        assert runner.run(main()) == expected
+    assert sys.get_asyncgen_hooks() == hooks_before
+
+
+@pytest.mark.usefixtures("no_automatic_collection")
+@pytest.mark.parametrize("serve", [through_wsgi, through_django])
+def test_finalizer_does_not_see_the_tenant_of_a_synchronous_request(serve):
+    seen = []
+
+    class Garbage:
+        def __del__(self):
+            seen.append(current_context())
+
+    def chunks():
+        garbage = Garbage()
+        garbage.cycle = garbage
+        del garbage
+        gc.collect(0)
+        yield tenant()
+
+    gc.callbacks[:] = [callback for callback in gc.callbacks if callback is not _note_collection]
+    assert (list(serve(chunks())), seen) == ([b"acme"], [{}])
