@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, MutableMapping
+from collections.abc import Awaitable, Callable, MutableMapping, Sequence
 from typing import Any
 
 from outbox.envelope.context import SeparateContext
@@ -38,6 +38,8 @@ class ASGIMiddleware:
         async def send_outside(message: Any) -> None:
             await server.run_async(send, message)
 
+        if not isinstance(scope["headers"], Sequence):
+            scope["headers"] = list(scope["headers"])  # ASGI allows an iterable that can be read only once
         request_id = dict(scope["headers"]).get(b"x-request-id", b"")
         request = start_request(scope, request_id.decode("latin-1"))
         await request.run_async(self.app, scope, receive_outside, send_outside)

@@ -355,3 +355,14 @@ def test_finalizer_does_not_see_the_tenant_of_a_synchronous_request(serve):
 
     gc.callbacks[:] = [callback for callback in gc.callbacks if callback is not _note_collection]
     assert (list(serve(chunks())), seen) == ([b"acme"], [{}])
+
+
+def test_application_receives_headers_that_can_be_read_only_once():
+    headers = [(b"host", b"shop"), (b"x-request-id", b"req-1")]
+    seen = []
+
+    async def app(scope, receive, send):
+        seen.extend([list(scope["headers"]), context.get("correlationid")])
+
+    asyncio.run(ASGIMiddleware(app)({"type": "http", "headers": iter(headers)}, None, None))
+    assert seen == [headers, "req-1"]
