@@ -17,6 +17,7 @@ from contextlib import AbstractContextManager, suppress
 from contextvars import ContextVar, Token, copy_context
 from typing import Any, Final, NamedTuple, TypeVar, overload
 
+from outbox.envelope.blocks import Block
 from outbox.envelope.events import Event
 from outbox.envelope.validation import JOB_HEADERS, MAX_HEADERS, check_header, key_text
 from outbox.errors import InvalidEvent, SettingsError
@@ -36,6 +37,10 @@ class _State(NamedTuple):
     request: dict[str, str] | None
     #: The values of the enclosing blocks, which override the request's. It is replaced and never changed.
     blocks: Mapping[str, str | None]
+    #: Whether the request's middleware keeps this context from the server, so that no later request can start in it.
+    isolated: bool = False
+    #: The innermost `bind` block.
+    innermost: Block | None = None
 
 
 _EMPTY: Final = _State(None, {})
@@ -87,10 +92,11 @@ def _visible_state() -> _State:
 
 def current_context() -> dict[str, str]:
     """Return the values that are bound here."""
-    request, blocks = _visible_state()
-    if request:
-        blocks = {**request, **blocks}
-    return {name: value for name, value in blocks.items() if value is not None}
+    state = _visible_state()
+    values = state.blocks
+    if state.request:
+        values = {**state.request, **values}
+    return {name: value for name, value in values.items() if value is not None}
 
 
 def bind(**values: str | int | uuid.UUID | None) -> AbstractContextManager[None]:
@@ -192,11 +198,13 @@ class _Binding:
     def __enter__(self) -> None:
         if self._token is not None:
             raise SettingsError("the result of context.bind serves one block; call bind again for each")
-        request, blocks = _visible_state()
-        self._token = _state.set(_State(request, {**blocks, **self._values}))
+        state = _visible_state()
+        self._block = Block(sys._getframe(1))
+        self._token = _state.set(_State(state.request, {**state.blocks, **self._values}, state.isolated, self._block))
 
     def __exit__(self, *_: object) -> None:
         assert self._token is not None
+        self._block.end()
         try:
             _state.reset(self._token)
         except ValueError:
@@ -234,14 +242,28 @@ class SeparateContext:
         self._state = state
 
     @classmethod
-    def of_request(cls, values: Mapping[str, str]) -> SeparateContext:
+    def of_request(cls, values: Mapping[str, str], *, isolated: bool) -> SeparateContext:
         """Return a context that has only these values, and accepts `bind_request`."""
-        return cls(_State(dict(values), {}))
+        return cls(_State(dict(values), {}, isolated))
 
     @classmethod
     def of_caller(cls) -> SeparateContext:
         """Return the current context, so that code within another one can call back into it."""
         return cls(_state.get())
+
+    @property
+    def is_request(self) -> bool:
+        return self._state.request is not None
+
+    @property
+    def is_isolated(self) -> bool:
+        return self._state.isolated
+
+    def block_arguments(self) -> list[object]:
+        """Return the arguments of the function that opened the innermost `bind` block, if that block is still open."""
+        if self._state.innermost is None:
+            return []
+        return self._state.innermost.arguments()
 
     def run(self, function: Callable[..., _T], *arguments: object) -> _T:
         token = _state.set(self._state)

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable, MutableMapping, Sequence
 from typing import Any
 
-from outbox.envelope.context import SeparateContext
+from outbox.envelope.context import SeparateContext, hide_from_finalizers
 from outbox.middleware.request import start_request
 
 
@@ -25,6 +25,7 @@ class ASGIMiddleware:
         send: Callable[[Any], Awaitable[None]],
     ) -> None:
         if scope["type"] not in ("http", "websocket"):
+            hide_from_finalizers()  # for the async generators that the lifespan starts
             await self.app(scope, receive, send)
             return
 
@@ -41,5 +42,5 @@ class ASGIMiddleware:
         if not isinstance(scope["headers"], Sequence):
             scope["headers"] = list(scope["headers"])  # ASGI allows an iterable that can be read only once
         request_id = dict(scope["headers"]).get(b"x-request-id", b"")
-        request = start_request(scope, request_id.decode("latin-1"))
+        request = start_request(scope, request_id.decode("latin-1"), isolated=True)
         await request.run_async(self.app, scope, receive_outside, send_outside)

@@ -1,32 +1,89 @@
-"""The context with which a request starts."""
+"""The context with which a request starts.
+
+The context in which a server calls the middleware can hold an earlier request's values, because requests share threads
+and connections. Those values are ignored unless they provably belong to this request.
+"""
 
 from __future__ import annotations
 
+import inspect
 import re
 import uuid
-from collections.abc import MutableMapping
+from collections.abc import Iterator, Mapping, MutableMapping, Sequence
 from typing import Any, Final
 
 from outbox.envelope.context import REQUEST_ID, SeparateContext, current_context, hide_from_finalizers
+from outbox.errors import SettingsError
 
 _VALID_ID: Final = re.compile(r"[A-Za-z0-9._-]{1,64}")
 #: The key that marks a request which has passed through a middleware of this package.
 _STARTED: Final = "outbox.context"
 
 
-def start_request(environment: MutableMapping[str, Any], request_id: str) -> SeparateContext:
+def start_request(environment: MutableMapping[str, Any], request_id: str, *, isolated: bool = False) -> SeparateContext:
     """Return the context of a request.
 
     Args:
         environment: The ASGI scope or the WSGI environment.
         request_id: The header `X-Request-ID`, in which a client can send anything.
+        isolated: Whether the caller leaves the context whenever the application calls the server.
+
+    Raises:
+        SettingsError: An outer middleware has bound values, which the request would lose.
     """
     hide_from_finalizers()  # for example, Starlette leaves the generator of an abandoned stream to the collector
     if not _VALID_ID.fullmatch(request_id):
         request_id = str(uuid.uuid4())
     values = {REQUEST_ID: request_id}
-    # A mounted application continues the outer one's request. Any other current values may be an earlier request's.
-    if _STARTED in environment:
+    environment = environment.get("wsgi_environ", environment)  # present if a WSGI application has mounted this one
+    caller = SeparateContext.of_caller()
+    if _is_mounted(environment, caller):
         values.update(current_context())
+    else:
+        _refuse_outer_values(environment, caller)
     environment[_STARTED] = True
-    return SeparateContext.of_request(values)
+    return SeparateContext.of_request(values, isolated=isolated)
+
+
+def _is_mounted(environment: Mapping[str, Any], caller: SeparateContext) -> bool:
+    """Return whether an outer application has already started this request."""
+    if _STARTED in environment:
+        return caller.is_request
+    # An adapter from ASGI to WSGI builds a new environment, which lacks the mark. An isolated context never reaches
+    # the server, so it cannot be an earlier request's.
+    return caller.is_isolated and not _is_asgi(environment)
+
+
+def _refuse_outer_values(environment: Mapping[str, Any], caller: SeparateContext) -> None:
+    names = sorted(current_context())
+    if not names:
+        return
+    if any(_is_same_request(outer, environment) for outer in _environments(caller.block_arguments())):
+        raise SettingsError(
+            f"a middleware outside that of outbox.middleware has bound {', '.join(names)}, which the request would "
+            "lose. Make the library's middleware the outermost: in FastAPI, call app.add_middleware(ASGIMiddleware) "
+            "last; in Flask, wrap app.wsgi_app in WSGIMiddleware last; in Django, list DjangoMiddleware first"
+        )
+
+
+def _environments(arguments: list[object]) -> Iterator[dict[str, Any]]:
+    """Yield the dictionaries among the arguments, and those of request objects, without evaluating any lazy object."""
+    for argument in arguments:
+        scope = inspect.getattr_static(argument, "scope", None)
+        environ = inspect.getattr_static(argument, "environ", None)
+        for candidate in (argument, scope, environ):
+            if type(candidate) is dict:
+                yield candidate
+
+
+def _is_same_request(outer: Mapping[str, Any], inner: Mapping[str, Any]) -> bool:
+    """Compare members by identity, because a middleware can pass on a copy of the environment or of its headers."""
+    if not _is_asgi(outer):
+        return "wsgi.input" in outer and outer["wsgi.input"] is inner.get("wsgi.input")
+    if not _is_asgi(inner):
+        return True  # an adapter from ASGI to WSGI keeps no member
+    return outer is inner or not set(map(id, outer["headers"])).isdisjoint(map(id, inner["headers"]))
+
+
+def _is_asgi(environment: Mapping[str, Any]) -> bool:
+    return isinstance(environment.get("headers"), Sequence) and environment.get("type") in ("http", "websocket")

@@ -19,8 +19,7 @@ class WSGIMiddleware:
         self.app = app
 
     def __call__(self, environ: WSGIEnvironment, start_response: StartResponse) -> Iterable[bytes]:
-        environment = environ.get("asgi.scope", environ)  # present if an ASGI application has mounted this one
-        request = start_request(environment, environ.get("HTTP_X_REQUEST_ID", ""))
+        request = start_request(environ, environ.get("HTTP_X_REQUEST_ID", ""))
         body = request.run(self.app, environ, start_response)
         if type(body) is list:
             return body  # the server can compute its length
