@@ -32,6 +32,9 @@ class Timer:
     def is_due(self) -> bool:
         return clock.monotonic() >= self.due_at
 
+    def remaining_seconds(self) -> float:
+        return max(self.due_at - clock.monotonic(), 0.0)
+
     def reset(self, seconds: float) -> None:
         """Become due `seconds` from now."""
         self.due_at = clock.monotonic() + seconds

@@ -12,7 +12,13 @@ from collections.abc import Mapping, Sequence
 from consumer.handlers import Consumer, Registered
 from consumer.ledger import KEY_BLOCKED, NO_ORDER, Connection, InsertResult, Ledger
 from consumer.processing.failures.on_dead import bound_callback, resolve_dead_letters
-from consumer.processing.failures.policy import ProcessingLimits, park, park_or_dead_letter, retry_or_dead_letter
+from consumer.processing.failures.policy import (
+    ProcessingLimits,
+    park,
+    park_or_dead_letter,
+    postpone,
+    retry_or_dead_letter,
+)
 from consumer.processing.failures.unreadable import park_for_other_readers
 from consumer.processing.ordering.version_rules import VersionRules
 from consumer.processing.outcomes import (
@@ -168,6 +174,9 @@ class Bookkeeper:
             return park(item, NO_ORDER, seconds=None, advice=advice)
         if self._consumer.handler_table.ignores(item.event.topic, item.event.type) and not item.is_handled_elsewhere:
             return IGNORED
+        if item.postponed_seconds:
+            cause = 'a worker that handles this type may not have reported yet, so ignore("*") postponed the event'
+            return postpone(item, item.postponed_seconds, cause)
         error = "timed out waiting for a handler for this type (CONSUMER_NO_HANDLER_SECONDS)"
         spelling = self._consumer.handler_table.spelling_advice(item.event.type)
         return park_or_dead_letter(item, "no_handler", self._limits.no_handler_seconds, error, spelling)

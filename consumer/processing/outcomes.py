@@ -144,7 +144,8 @@ class Item:
     on_dead: DeadCallback | None = None  # the callback to run with its dead letter
     entry: Entry | None = None  # the consumer's own record of the job, if it keeps one
     readers: Readers | None = None  # if its payload does not match, and another worker may be able to read it
-    is_handled_elsewhere: bool = False  # ``ignore("*")`` covers it, but another worker has a handler for it
+    is_handled_elsewhere: bool = False  # ``ignore("*")`` covers it, but another worker may have a handler for it
+    postponed_seconds: int = 0  # then the time until the list of workers can tell, if it cannot yet
     leased_retry: LeasedRetry | None = field(init=False)  # the delivery, if it comes from message_failures, not Redis
     # `advance` and `fail`.
     stage: Stage = READY

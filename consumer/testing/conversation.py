@@ -18,6 +18,7 @@ from consumer.processing.calls.lifespan import LifespanUser
 from consumer.testing.delays import Delays
 from consumer.testing.servers import Servers
 from consumer.worker import Worker
+from consumer.worker.connections import create_transport
 from outbox.errors import DatabaseUnavailable
 from outbox.relay import Relay
 
@@ -111,8 +112,12 @@ class Conversation:
     def _worker(self, consumer: Consumer) -> Iterator[Worker]:
         # The stream has the test's events. "latest" would skip them, and "earliest" would wait for a relay.
         start = None if consumer.start in ("latest", "earliest") else consumer.start
+        settings = self._servers.consumer_settings(consumer)
+        if consumer.handler_table.ignores_others:  # it would wait for the reports of other workers
+            with closing(create_transport(settings)) as transport:
+                transport.workers.declare_complete()
         with patch.multiple(consumer, schedules=[], start=start):
-            worker = Worker(consumer, self._servers.consumer_settings(consumer))
+            worker = Worker(consumer, settings)
         with closing(worker), patch.object(consumer, "start", start):
             try:
                 yield worker

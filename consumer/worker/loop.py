@@ -312,6 +312,8 @@ class Worker:
         self._processor.login.suspect(error)
         self._dispatcher.suspend(error)
         self._redis_unavailable = isinstance(error, TransportUnavailable)
+        if self._redis_unavailable:
+            self._transport.workers.note_outage()
         self._periodic.check_servers_again()
         if isinstance(error, StaleConsumer):
             self._release(*State)

@@ -1,16 +1,19 @@
 """The list of running workers, for monitoring and for rolling deployments. It contains no payloads.
 
-No guarantee depends on it. If a report is missing, a payload that only its worker can read becomes a dead letter,
-``ignore("*")`` skips a type that only its worker handles, and a new kept copy is not filled again after a worker that
-does not keep it has stopped.
+After Redis has lost its data or was unreachable, the list lacks live workers until they report again. ``ignore("*")``
+discards events on the ground that a worker is missing, so it uses `WorkerRegistry.survey`, which tells when that is
+proof. For other readers, a payload that only the missing worker can read becomes a dead letter, and a new kept copy is
+not filled again after a missing worker that does not keep it has stopped.
 
 Each worker has the field ``CONSUMER worker NAME`` in the hash of `outbox.transport.reports`, which every ACL user of
 `outbox acl` can access. The value is the Redis time in seconds, a space, and a `WorkerReport` in JSON. It must have no
 member ``failures`` or ``streams``: without them, the reader of consumer reports skips the field.
+The field ``@workers`` has the Redis time since which the list is intact, a space, and the server's ``run_id``.
 """
 
 from __future__ import annotations
 
+import math
 import uuid
 from collections.abc import Iterable
 from contextlib import suppress
@@ -19,6 +22,7 @@ from typing import Final
 
 import msgspec
 
+from outbox.scheduler import Timer
 from outbox.transport.redis.servers import Servers, run_command
 from outbox.transport.reports import READ_SCRIPT, REPORTS_KEY, WRITE_SCRIPT
 
@@ -28,14 +32,38 @@ IDLE_REPORT_SECONDS: Final = 10
 RECENT_MINUTES: Final = 10
 #: Delay after which a report is late, and age after which one has expired.
 _GRACE_SECONDS, _EXPIRY_SECONDS = 5, 30
+#: Every live worker reports within this time.
+REPORT_WITHIN_SECONDS: Final = IDLE_REPORT_SECONDS + _GRACE_SECONDS
 
 _WRITE: Final = f"#!lua flags=allow-oom\n{WRITE_SCRIPT}"
-_PURGE: Final = """#!lua flags=allow-oom
+_RUN_ID: Final = """#!lua flags=allow-oom
+local info = redis.pcall('INFO', 'server')  -- some providers deny it
+local run_id = type(info) == 'string' and string.match(info, 'run_id:(%x+)') or 'unknown'
+"""
+#: Deletes the expired reports, and returns the time, the time since which the list is intact, and the other reports.
+#: The list begins again if Redis has lost it, if another server may have an earlier state, or if nobody could report.
+_SURVEY: Final = f"""{_RUN_ID}
 local now, flat = redis.call('TIME')[1], redis.call('HGETALL', KEYS[1])
+local current, has_expired, since = {{}}, false, nil
 for i = 1, #flat, 2 do
-  local age = math.abs(now - (string.match(flat[i + 1], '^%d+') or 0))
-  if string.find(flat[i], '^%S+ worker ') and age > tonumber(ARGV[1]) then redis.call('HDEL', KEYS[1], flat[i]) end
-end"""
+  local written_at, text = string.match(flat[i + 1], '^(%d+) (.*)')
+  if flat[i] == '@workers' and text == run_id then
+    since = written_at
+  elseif string.find(flat[i], '^%S+ worker ') then
+    if math.abs(now - (written_at or 0)) > tonumber(ARGV[1]) then
+      redis.call('HDEL', KEYS[1], flat[i])
+      has_expired = true
+    else
+      table.insert(current, flat[i + 1])
+    end
+  end
+end
+if not since or (has_expired and #current == 0) then
+  since = now
+  redis.call('HSET', KEYS[1], '@workers', since .. ' ' .. run_id)
+end
+return {{now, since, current}}"""
+_DECLARE_COMPLETE: Final = f"{_RUN_ID}return redis.call('HSET', KEYS[1], '@workers', '0 ' .. run_id)"
 
 
 @dataclass(frozen=True, slots=True)
@@ -121,7 +149,9 @@ class WorkerRegistry:
     """Reads and writes the workers' reports. Every method raises `TransportError` if Redis fails or denies access."""
 
     def __init__(self, servers: Servers, prefix: str) -> None:
-        self._servers, self._key = servers, prefix + REPORTS_KEY
+        self._servers = servers
+        self._key = prefix + REPORTS_KEY
+        self._after_outage = Timer()
 
     def write(self, report: WorkerReport) -> None:
         """Replace a worker's report. Works when Redis is out of memory."""
@@ -132,20 +162,36 @@ class WorkerRegistry:
         """Delete a worker's report."""
         run_command(self._servers, self._key, (b"HDEL", self._key, _field(consumer, name)))
 
-    def purge(self) -> None:
-        """Delete the expired reports of all consumers' workers."""
-        run_command(self._servers, self._key, (b"EVAL", _PURGE, 1, self._key, _EXPIRY_SECONDS))
-
     def read(self) -> list[WorkerReport]:
         """Return the reports that have not expired, ordered by consumer and name."""
         now, flat = run_command(self._servers, self._key, (b"EVAL", READ_SCRIPT, 1, self._key))
-        reports = []
-        for value in flat[1::2]:
-            written_at, _, text = value.partition(b" ")
-            with suppress(ValueError, msgspec.DecodeError):  # a consumer's report, or a malformed one
-                if (age := abs(int(now) - int(written_at))) <= _EXPIRY_SECONDS:  # the clock may have been set back
-                    reports.append(replace(msgspec.json.decode(text, type=WorkerReport), age_seconds=age))
-        return sorted(reports, key=lambda report: (report.consumer, report.name))
+        return _decode(flat[1::2], int(now))
+
+    def survey(self) -> tuple[list[WorkerReport], int]:
+        """Like `read`, but delete the expired reports, and also return the seconds until the list is complete."""
+        command = (b"EVAL", _SURVEY, 1, self._key, _EXPIRY_SECONDS)
+        now, since, values = run_command(self._servers, self._key, command)
+        intact_seconds = abs(int(now) - int(since))  # the clock may have been set back
+        seconds = max(REPORT_WITHIN_SECONDS - intact_seconds, self._after_outage.remaining_seconds())
+        return _decode(values, int(now)), math.ceil(seconds)
+
+    def note_outage(self) -> None:
+        """Call when Redis is unavailable. A worker that starts meanwhile cannot report, which leaves no trace there."""
+        self._after_outage.reset(REPORT_WITHIN_SECONDS)
+
+    def declare_complete(self) -> None:
+        """State that no worker is missing from the list, which a test knows of its own key prefix."""
+        run_command(self._servers, self._key, (b"EVAL", _DECLARE_COMPLETE, 1, self._key))
+
+
+def _decode(values: Iterable[bytes], now: int) -> list[WorkerReport]:
+    reports = []
+    for value in values:
+        written_at, _, text = value.partition(b" ")
+        with suppress(ValueError, msgspec.DecodeError):  # another kind of field, or a malformed one
+            if (age := abs(now - int(written_at))) <= _EXPIRY_SECONDS:  # the clock may have been set back
+                reports.append(replace(msgspec.json.decode(text, type=WorkerReport), age_seconds=age))
+    return sorted(reports, key=lambda report: (report.consumer, report.name))
 
 
 def _field(consumer: str, name: str) -> str:

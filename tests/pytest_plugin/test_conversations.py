@@ -73,6 +73,13 @@ def test_follow_delivers_every_round_and_counts_them(outbox_engine, outbox_run, 
     assert services.seen == [1, 2, 3, 4]
 
 
+def test_skipped_type_does_not_wait_for_other_workers(outbox_engine, outbox_run):
+    services = Services(order=Order.KEY)
+    services.a.ignore("*")
+    commit(outbox_engine, Event(topic="a", type="other", key="k", payload=0), event(1))
+    assert outbox_run(services.a) == {"ignored": 1, "applied": 1}
+
+
 def test_lifespan_runs_once_per_call(outbox_engine, outbox_run, services):
     @services.a.lifespan
     def lifespan():

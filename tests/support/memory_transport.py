@@ -160,7 +160,7 @@ class MemoryTransport:
     reports = SimpleNamespace(
         read=_empty, write=_nothing, write_pending_gaps=_nothing, write_refused_topics=_nothing, write_refusal=_nothing
     )
-    workers = SimpleNamespace(read=list, write=_nothing, delete=_nothing, purge=_nothing)
+    workers = SimpleNamespace(read=list, survey=lambda: ([], 0), write=_nothing, delete=_nothing, note_outage=_nothing)
     stops = SimpleNamespace(add=_nothing, has=_nothing)
 
     def __init__(self) -> None:

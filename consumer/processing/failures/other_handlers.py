@@ -2,20 +2,22 @@
 
 The event is parked like any other that has no handler. The worker that has one wakes it. So does this worker, which
 skips it once no such worker is listed.
+
+While the list may lack a live worker, the event is postponed until the list is complete. Parking would report a missing
+handler for a type that nobody may want, and could end in a dead letter.
 """
 
 from __future__ import annotations
 
 from collections.abc import Sequence
-from contextlib import suppress
 
 from consumer.handlers import Consumer
 from consumer.processing.failures.unreadable import handler_digest
 from consumer.processing.outcomes import INVALID, Item
 from outbox.envelope import Envelope
-from outbox.errors import TransportError
+from outbox.errors import AccessDenied, TransportError, WrongKeyType
 from outbox.scheduler import Timer
-from outbox.transport.workers import WorkerRegistry, WorkerReport
+from outbox.transport.workers import REPORT_WITHIN_SECONDS, WorkerRegistry, WorkerReport
 
 #: How long a list of workers is used for new events. Most fetches of such a consumer have an event that it skips.
 _LIST_SECONDS = 1.0
@@ -29,9 +31,10 @@ class OtherHandlers:
         self._registry = registry
         self._workers: list[WorkerReport] = []
         self._timer = Timer()
+        self._incomplete_seconds = 0  # at the last read
 
     def mark(self, items: Sequence[Item]) -> None:
-        """Set `Item.is_handled_elsewhere` of decoded items. Reads Redis only if one of them would be skipped."""
+        """Keep decoded items from being skipped too early. Reads Redis only if one of them would be skipped."""
         if not self._consumer.handler_table.ignores_others:
             return
         skipped = [(item, item.event) for item in items if item.event and self._is_skipped(item, item.event)]
@@ -43,6 +46,9 @@ class OtherHandlers:
         for item, event in skipped:
             if any(event.topic in each.topics and handler_digest(each.payloads, event) for each in self._workers):
                 self._leave(item, event)
+            elif self._incomplete_seconds:
+                self._leave(item, event)
+                item.postponed_seconds = self._incomplete_seconds
 
     def _is_skipped(self, item: Item, event: Envelope) -> bool:
         if item.handler or item.stage is INVALID or item.delivery.precedes_start:
@@ -50,8 +56,14 @@ class OtherHandlers:
         return self._consumer.handler_table.ignores_as_other(event.topic, event.type)
 
     def _read_workers(self) -> None:
-        with suppress(TransportError):  # the last list applies; the worker's loop reports outages and denied access
-            self._workers = [worker for worker in self._registry.read() if worker.consumer == self._consumer.name]
+        try:
+            workers, self._incomplete_seconds = self._registry.survey()
+            self._workers = [worker for worker in workers if worker.consumer == self._consumer.name]
+        except (AccessDenied, WrongKeyType):  # waiting would not resolve it; the worker's status report warns of it
+            self._incomplete_seconds = 0
+        except TransportError:
+            self._registry.note_outage()
+            self._incomplete_seconds = REPORT_WITHIN_SECONDS
         self._timer.reset(_LIST_SECONDS)
 
     def _leave(self, item: Item, event: Envelope) -> None:

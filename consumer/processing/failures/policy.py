@@ -70,7 +70,7 @@ def may_be_batch_outage(item: Item, error: BaseException) -> bool:
 def retry_or_dead_letter(item: Item, failure: Failure, retry: Retry, limits: ProcessingLimits) -> Outcome:
     """Apply the retry policy to a failure, and set the row to store on the item."""
     if (delay := failure.requested_delay) is not None and size(item.delivery) <= MAX_EVENT_BYTES:
-        return _postpone(item, max(delay, _MIN_DELAY_SECONDS))
+        return postpone(item, delay, "the handler postponed the event")
     counted = failure.cause is Cause.EVENT
     attempts, tries = _earlier_failures(item)
     tries += 1
@@ -136,10 +136,11 @@ def _earlier_failures(item: Item) -> tuple[int, int]:
     return (row.attempts, row.tries) if row else (0, 0)
 
 
-def _postpone(item: Item, seconds: float) -> Outcome:
+def postpone(item: Item, seconds: float, cause: str) -> Outcome:
     """Schedule a retry that changes neither the attempts nor the backoff, and replaces any stored error."""
     attempts, tries = _earlier_failures(item)
-    text = f"the handler postponed the event by {seconds:g} s"
+    seconds = max(seconds, _MIN_DELAY_SECONDS)
+    text = f"{cause} by {seconds:g} s"
     item.next_retry = ScheduledRetry(
         item.delivery, item.event, "failed", seconds, attempts, tries, 0, POSTPONED, text, [], ""
     )

@@ -12,7 +12,7 @@ from dataclasses import replace
 from consumer.worker.context import WorkerContext
 from consumer.worker.running.calls import HandlerCall, RunningCalls
 from outbox import clock
-from outbox.errors import TransportError
+from outbox.errors import NodeUnavailable, TransportError, TransportUnavailable
 from outbox.loggers import Logger
 from outbox.scheduler import Timer
 from outbox.transport.workers import IDLE_REPORT_SECONDS, RunningCall, WorkerReport, sum_by_type
@@ -22,7 +22,7 @@ _log = Logger("consumer.worker")
 #: Interval between samples of the running calls.
 _SAMPLE_SECONDS = 1.0
 #: Interval for removing expired reports.
-_PURGE_SECONDS = 300.0
+_SURVEY_SECONDS = 300.0
 #: Maximum time by which an unresponsive Redis delays a shutdown.
 _CLOSE_SECONDS = 2.0
 #: Limits of a report. Every status query reads all reports.
@@ -60,19 +60,22 @@ class WorkerListing:
         registry = self._context.transport.workers
         started = clock.monotonic()
         next_report = Timer()
-        next_purge = Timer()
+        next_survey = Timer()
         while not self._closed.is_set():
             calls = self._calls.all()
             try:
                 if calls or next_report.is_due():
                     delay = 0 if calls else IDLE_REPORT_SECONDS  # 0, so that the end of the last call is reported too
                     next_report.reset(delay)
+                    if next_survey.is_due():  # first, because a new report would conceal that all have expired
+                        registry.survey()
+                        next_survey.reset(_SURVEY_SECONDS)
                     registry.write(self._report(calls, started))
-                    if next_purge.is_due():
-                        registry.purge()
-                        next_purge.reset(_PURGE_SECONDS)
             except TransportError as error:  # the worker's loop reports outages and denied access
                 _log.debug("cannot update the list of workers: %s", error)
+                if isinstance(error, TransportUnavailable | NodeUnavailable):
+                    next_survey.trigger()
+                    next_report.trigger()
             self._closed.wait(_SAMPLE_SECONDS)
         with suppress(TransportError):  # the report expires instead
             registry.delete(self._context.consumer.name, self._context.name)

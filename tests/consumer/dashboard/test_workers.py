@@ -204,7 +204,7 @@ def test_generated_acl_users_suffice_also_without_memory(own_valkey, source):
         )
         admin.config_set("maxmemory", 1)
         writer.write(IDLE)
-        writer.purge()
+        writer.survey()
         assert [worker.name for worker in reader.read()] == ["one"]
         writer.delete("mailer", "one")
         assert reader.read() == []

@@ -13,7 +13,7 @@ from consumer.processing.outcomes import APPLIED, DEAD, DUPLICATE, IGNORED, PARK
 from consumer.processing.processor import Processor
 from consumer.testing import Rehearsal
 from outbox import Event, EventType
-from outbox.errors import SettingsError, TransportUnavailable
+from outbox.errors import AccessDenied, SettingsError, TransportUnavailable
 from outbox.transport.workers import WorkerReport
 from tests.support.bank import delivery
 from tests.support.memory_transport import MemoryTransport
@@ -128,12 +128,16 @@ class Fleet:
         self.applied = []
         self.reads = 0
         self.error = None
+        self.incomplete_seconds = 0
 
-    def read(self):
+    def survey(self):
         self.reads += 1
         if self.error:
             raise self.error
-        return list(self.reports.values())
+        return list(self.reports.values()), self.incomplete_seconds
+
+    def note_outage(self):
+        pass
 
     def start(self, *types, order=Order.ANY, name="bank", topic="bank", handler=None):
         app = Consumer(name, topics=[topic])
@@ -149,6 +153,7 @@ class Fleet:
         """Wake and run the events that a worker would."""
         gateway = worker.gateway
         gateway.query(gateway.ledger.retries.wake_types, None, 100)
+        gateway.query(gateway.ledger.key_backlog.sweep)
         outcomes = []
         while leased := gateway.lease(60, 100)[0]:
             outcomes += worker.process(leased)
@@ -194,6 +199,34 @@ def test_event_is_skipped_once_no_worker_handles_it(bank, fleet):
     del fleet.reports[stopped]
     assert fleet.poll(worker) == [IGNORED]
     assert bank.rows("TABLE message_failures") == []
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("order", [Order.ANY, Order.KEY, Order.NEXT])
+def test_nothing_is_skipped_while_the_list_may_lack_a_worker(bank, fleet, order, caplog):
+    fleet.incomplete_seconds = 15
+    old = fleet.start("a", order=order)
+    outcomes = old.process([delivery(type, version=n) for n, type in enumerate("acba", 1)])
+    assert outcomes[:3] == [APPLIED, RETRY, RETRY]
+    assert fleet.poll(old) == []
+    assert [record for record in caplog.records if record.levelname != "DEBUG"] == []
+
+    new = fleet.start("a", "b", order=order)
+    fleet.incomplete_seconds = 0
+    bank.retry(old)
+    fleet.poll(old)
+    fleet.poll(new)
+    assert fleet.applied == ([1, 4, 3] if order is Order.ANY else [1, 3, 4])
+    assert bank.rows("TABLE message_failures") == bank.rows("TABLE dead_letters") == []
+
+
+@pytest.mark.parametrize(
+    ("error", "outcome"),
+    [(TransportUnavailable("down", "unreachable"), RETRY), (AccessDenied("no", "NOPERM"), IGNORED)],
+)
+def test_unreadable_list_postpones_an_event_if_waiting_can_help(fleet, error, outcome):
+    fleet.error = error
+    assert fleet.start("a").process([delivery("b")]) == [outcome]
 
 
 @pytest.mark.long

@@ -401,7 +401,7 @@ def test_other_readers_skip_the_record_and_malformed_ones_are_ignored(harness: R
     assert router.reports
     assert router.workers
     assert (router.reports.read(), router.reports.read_pending_gaps(), router.workers.read()) == ({}, {}, [])
-    router.workers.purge()
+    router.workers.survey()
     assert loss_of(harness).recovery == "complete"
 
 
