@@ -8,7 +8,7 @@ from contextlib import closing
 import pytest
 
 from outbox.transport import Router
-from tests.support.versions import DEFAULT_SERVER
+from tests.support.versions import DEFAULT_SERVER, each_server
 
 STREAMS = ["orders:0", "orders:1", "orders:2:outbox=eu"]
 
@@ -38,6 +38,41 @@ def test_clone_receives_everything_from_the_first_unacknowledged_entry(router, a
         assert [int(each.fields[b"data"]) for each in streams.read("new", "worker", [stream], 9, 0)] == expected
     for found in router.checkpoints.read("new", STREAMS).values():
         assert [(each.writer, each.seq) for each in found.checkpoints] == [(writer, 7)]
+
+
+#: Entries trimmed, entries read, and the position of a pending one among those read.
+POSITIONS = [(0, 0, None), (0, 20, None), (5, 20, None), (20, 20, None), (0, 250, None)]
+POSITIONS += [(0, 20, 0), (0, 20, 19), (5, 20, 5), (5, 20, 10), (0, 250, 50), (0, 250, 7)]
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("server", each_server(others=pytest.mark.long))
+def test_clone_has_an_exact_backlog(own_valkey, server):
+    with closing(Router.from_url(own_valkey(server).url)) as router:
+        streams = router.streams
+        for number, (trimmed, delivered, pending) in enumerate(POSITIONS):
+            stream = f"orders{number}"
+            streams.open("old", [stream])
+            add(streams, stream, 250)
+            read = streams.read("old", "worker", [stream], delivered, 0) if delivered else []
+            streams.ack("old", [each for position, each in enumerate(read) if position != pending])
+            streams._command(stream, b"XTRIM", streams._key(stream), "MAXLEN", 250 - trimmed)
+            assert streams.clone_group("old", "new", stream)
+            add(streams, stream, 30)
+            expected = 280 - (delivered if pending is None else pending)
+            assert undelivered(streams, stream) == expected, POSITIONS[number]
+            streams.read("new", "worker", [stream], 3, 0)
+            assert undelivered(streams, stream) == expected - 3, POSITIONS[number]
+
+
+def add(streams, stream, count):
+    script = "for i = 1, ARGV[1] do redis.call('XADD', KEYS[1], '*', 'data', i) end"
+    streams._command(stream, b"EVAL", script, 1, streams._key(stream), count)
+
+
+def undelivered(streams, stream):
+    [group] = streams.backlogs({stream: ["new"]})[stream].groups
+    return group.undelivered
 
 
 def test_dropped_group_is_not_cloned(router):
