@@ -1,7 +1,9 @@
 """The Prometheus collector, which combines measurements, loop health and server gauges.
 
-Each label has at most `MAX_LABEL_VALUES` values; further values are aggregated as ``other``. Labels never contain
-event IDs or process names, so restarts create no new series. Series of deleted streams are removed.
+Each label except ``handler`` has at most `MAX_LABEL_VALUES` values; further values are aggregated as ``other``. Labels
+never contain event IDs or process names, so restarts create no new series. Series of deleted streams are removed.
+
+A counter starts at zero if its labels are known in advance, because ``rate`` misses a series that begins at one.
 """
 
 from __future__ import annotations
@@ -9,7 +11,7 @@ from __future__ import annotations
 import importlib.metadata
 import threading
 from collections import defaultdict
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Collection, Iterable, Iterator, Mapping
 from itertools import accumulate
 from typing import Any, Final
 
@@ -37,6 +39,7 @@ from outbox.telemetry import (
     Trimmed,
 )
 from outbox.telemetry.health import Health
+from outbox.telemetry.measurements import WorkerCreated
 from outbox.text.extras import missing_extra
 
 try:
@@ -53,8 +56,12 @@ MAX_LABEL_VALUES: Final = 200
 OTHER: Final = "other"
 #: Grace period in which a recently used stream may be missing from the stream list.
 _STREAM_GRACE_SECONDS: Final = 60.0
-#: Outcomes whose counters start at zero, so that alerts detect the first occurrence.
-_OUTCOMES: Final = ("applied", "duplicate", "retry", "dead")
+#: The application's code bounds this label. With a limit, idle handlers would use up the values of busy ones.
+_UNLIMITED_LABEL: Final = "handler"
+#: The values of `consumer.processing.outcomes.Outcome`.
+_OUTCOMES: Final = ("applied", "duplicate", "stale", "ignored", "retry", "parked", "dead", "held")
+#: The codes of an iteration that cannot reach PostgreSQL or Redis. The others come from the servers.
+_OUTAGE_CODES: Final = ("unreachable", "ConnectionError", "TimeoutError")
 
 
 class Metrics(Collector):
@@ -90,9 +97,9 @@ class Metrics(Collector):
         self._durations: dict[str, dict[tuple[str, ...], Durations]] = {}
         self._label_values: dict[str, set[str]] = {}  # exported values by label
         self._last_active: dict[str, float] = {}  # time of the last activity by stream
+        self._streams: frozenset[str] = frozenset()  # as last listed, which outlasts an outage
         if is_relay:
-            self._set("outbox_relay_standing_by", (), 0)
-            self._add("outbox_relay_sealed_events_total", (), 0)
+            self._start_relay_series()
         self._registry = CollectorRegistry() if registry is None else registry
         self._registry.register(self)
 
@@ -114,10 +121,12 @@ class Metrics(Collector):
 
     def _record(self, measurement: Measurement) -> None:
         match measurement:
+            case WorkerCreated(consumer, handlers):
+                self._start_worker_series(consumer, handlers)
             case Outcomes(consumer, counts, seconds, reused_versions, calls, failed_calls):
                 self._add("outbox_consumer_reused_versions_total", (consumer,), reused_versions)
-                for outcome in counts.keys() | _OUTCOMES:
-                    self._add("outbox_consumer_deliveries_total", (consumer, outcome), counts.get(outcome, 0))
+                for outcome, count in counts.items():
+                    self._add("outbox_consumer_deliveries_total", (consumer, outcome), count)
                 self._observe("outbox_consumer_batch_seconds", (consumer,), Durations.of([seconds]))
                 for handler, histogram in calls.items():
                     labels = (consumer, handler)
@@ -154,6 +163,25 @@ class Metrics(Collector):
             case EventsLost(stream, events):
                 self._add("outbox_relay_lost_events_total", (stream,), events or 1)
 
+    def _start_relay_series(self) -> None:
+        self._set("outbox_relay_standing_by", (), 0)
+        self._add("outbox_relay_sealed_events_total", (), 0)
+        self._observe("outbox_relay_publish_seconds", (), _EMPTY_HISTOGRAM)
+        for code in _OUTAGE_CODES:
+            self._add("outbox_relay_failures_total", ("", code), 0)
+
+    def _start_worker_series(self, consumer: str, handlers: Iterable[str]) -> None:
+        """A handler's histogram is left out, because it has many series and most handlers may be idle."""
+        self._add("outbox_consumer_claimed_deliveries_total", (consumer,), 0)
+        self._add("outbox_consumer_missing_entries_total", (consumer,), 0)
+        self._add("outbox_consumer_reused_versions_total", (consumer,), 0)
+        self._observe("outbox_consumer_batch_seconds", (consumer,), _EMPTY_HISTOGRAM)
+        self._observe("outbox_consumer_latency_seconds", (consumer,), _EMPTY_HISTOGRAM)
+        for outcome in _OUTCOMES:
+            self._add("outbox_consumer_deliveries_total", (consumer, outcome), 0)
+        for handler in handlers:
+            self._add("outbox_consumer_handler_failures_total", (consumer, handler), 0)
+
     def _add(self, name: str, labels: tuple[str, ...], amount: float) -> None:
         if name in _PER_STREAM and labels[0]:
             self._last_active[labels[0]] = clock.monotonic()
@@ -174,7 +202,7 @@ class Metrics(Collector):
         exported = []
         for label, value in zip(_BY_NAME[name].labels, labels, strict=True):
             known = self._label_values.setdefault(label, set())
-            if value not in known and len(known) < MAX_LABEL_VALUES:
+            if len(known) < MAX_LABEL_VALUES or label == _UNLIMITED_LABEL:
                 known.add(value)
             exported.append(value if value in known else OTHER)
         return tuple(exported)
@@ -191,9 +219,12 @@ class Metrics(Collector):
         progress = _progress(self.health) if self.health else {}
         with self._lock:
             if gauges.streams is not None:
+                self._streams = gauges.streams
                 self._drop_deleted_streams(gauges.streams)
             self._release_label_values(gauges.series)
             series = {name: dict(values) for name, values in self._series.items()}
+            for name, zeros in _stream_counters(self._streams).items():
+                series[name] = zeros | series.get(name, {})
             for name, values in (gauges.series | progress).items():
                 series[name] = self._aggregate(name, values)
             durations = {name: dict(values) for name, values in self._durations.items()}
@@ -243,6 +274,17 @@ _PER_STREAM: Final = {metric.name for metric in METRICS if metric.labels[:1] == 
 _FAMILIES: Final = {"counter": CounterMetricFamily, "gauge": GaugeMetricFamily, "histogram": HistogramMetricFamily}
 _BUCKET_LABELS: Final = (*map(str, LIMITS_SECONDS), "+Inf")
 _EMPTY_HISTOGRAM: Final = Durations()
+
+
+def _stream_counters(streams: Collection[str]) -> Series:
+    """Return the streams' counters at zero. Beyond the limit, only activity decides which streams have a series."""
+    if len(streams) > MAX_LABEL_VALUES:
+        streams = [OTHER]
+    return {
+        "outbox_relay_published_events_total": {(stream, kind): 0.0 for stream in streams for kind in ("new", "again")},
+        "outbox_relay_trimmed_entries_total": {(stream,): 0.0 for stream in streams},
+        "outbox_relay_lost_events_total": {(stream,): 0.0 for stream in streams},
+    }
 
 
 def _progress(health: Health) -> Series:

@@ -130,6 +130,14 @@ class RoundFailed:
 
 
 @dataclass(frozen=True, slots=True)
+class WorkerCreated:
+    """A worker's first measurement. `handlers` are its consumer's registered types, as in `Outcomes.calls`."""
+
+    consumer: str
+    handlers: tuple[str, ...]
+
+
+@dataclass(frozen=True, slots=True)
 class Outcomes:
     """A consumer finished a batch of deliveries; `counts` is keyed by `consumer.processing.outcomes.Outcome`.
 
@@ -209,6 +217,7 @@ Measurement = (
     | EventsLost
     | StandBy
     | RoundFailed
+    | WorkerCreated
     | Outcomes
     | Applied
     | Paused

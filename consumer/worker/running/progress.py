@@ -17,6 +17,7 @@ from outbox.envelope.validation import DUE_HEADER
 from outbox.loggers import Logger
 from outbox.scheduler import Timer
 from outbox.telemetry import Applied, Durations, Outcomes
+from outbox.telemetry.measurements import WorkerCreated
 
 _log = Logger("consumer.worker")
 
@@ -35,6 +36,7 @@ class ProgressReporter:
         self._has_applied = False  # since startup
         self._standstill = Timer()
         self.calls = RunningCalls(context, sizer, self.record_activity, shared=shared)
+        self._observe(WorkerCreated(self._consumer.name, tuple(self._consumer.handler_table.handlers)))
 
     def record_activity(self) -> None:
         """Record that deliveries have advanced, or that none needs to."""

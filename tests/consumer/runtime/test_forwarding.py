@@ -58,6 +58,7 @@ def test_every_measurement_type_is_forwarded(kind: Any) -> None:
         "float": 0.5,
         "bool": True,
         "dict[str, int]": {"applied": 2},
+        "tuple[str, ...]": ("paid",),
         "tuple[tuple[str, int], ...]": (("stalled", 1),),
         "dict[str, Durations]": {"paid": Durations.of([0.1])},
         "Durations": Durations.of([0.1, 9.0]),

@@ -10,6 +10,7 @@ import pytest
 from prometheus_client import CollectorRegistry
 from prometheus_client.openmetrics.parser import text_string_to_metric_families
 
+from consumer.processing.outcomes import Outcome
 from outbox.cli.commands import create_metrics
 from outbox.metrics import METRICS, Metrics
 from outbox.metrics.collector import MAX_LABEL_VALUES, OTHER
@@ -27,6 +28,7 @@ from outbox.telemetry import (
     guarded,
 )
 from outbox.telemetry.health import Health, Heartbeat
+from outbox.telemetry.measurements import WorkerCreated
 from tests.support.probing import refusing_port
 
 UNREACHABLE = {
@@ -85,10 +87,10 @@ def test_series_of_deleted_streams_are_removed(monkeypatch: pytest.MonkeyPatch) 
         metrics(Published(stream, 1, 10, False, 0.01))
     metrics(RoundFailed("ConnectionError"))
     values.streams = frozenset({"new"})
-    assert len(series(metrics, "outbox_relay_published_events_total")) == 2, "within the grace period"
+    assert len(series(metrics, "outbox_relay_published_events_total")) == 3, "within the grace period"
     monkeypatch.setattr("outbox.metrics.collector._STREAM_GRACE_SECONDS", -1.0)
-    assert series(metrics, "outbox_relay_published_events_total") == {("new", "new"): 10}
-    assert series(metrics, "outbox_relay_failures_total") == {("ConnectionError", ""): 1}
+    assert series(metrics, "outbox_relay_published_events_total") == {("new", "new"): 10, ("again", "new"): 0}
+    assert series(metrics, "outbox_relay_failures_total")["ConnectionError", ""] == 1
 
 
 def test_idle_relay_exports_its_state() -> None:
@@ -101,10 +103,36 @@ def test_idle_relay_exports_its_state() -> None:
     assert series(metrics, "outbox_relay_standing_by") == {(): 0}
 
 
-def test_dead_letter_counter_starts_at_zero() -> None:
+def test_every_counter_starts_at_zero(monkeypatch: pytest.MonkeyPatch) -> None:
+    values = GaugeValues({}, frozenset({"payments"}))
+    monkeypatch.setattr(Gauges, "latest", lambda _: values)
+    metrics = Metrics(RelaySettings(**UNREACHABLE))
+    metrics(WorkerCreated("wallet", ("paid",)))
+    for metric in METRICS:
+        if metric.kind == "counter":
+            assert set(series(metrics, metric.name).values()) == {0}, metric.name
+    assert series(metrics, "outbox_consumer_deliveries_total").keys() == {("wallet", outcome) for outcome in Outcome}
+    values.streams = None
+    assert series(metrics, "outbox_relay_lost_events_total") == {("payments",): 0}, "during an outage"
+
+
+def test_another_worker_resets_no_counter() -> None:
     metrics = Metrics()
-    metrics(Outcomes("wallet", {"applied": 3}, 0.1))
-    assert series(metrics, "outbox_consumer_deliveries_total")["wallet", "dead"] == 0
+    metrics(Outcomes("wallet", {"dead": 3}, 0.1))
+    metrics(WorkerCreated("wallet", ()))
+    assert series(metrics, "outbox_consumer_deliveries_total")["wallet", "dead"] == 3
+
+
+def test_idle_handlers_and_streams_displace_no_busy_one(monkeypatch: pytest.MonkeyPatch) -> None:
+    names = [f"n{number}" for number in range(MAX_LABEL_VALUES + 50)]
+    monkeypatch.setattr(Gauges, "latest", lambda _: GaugeValues({}, frozenset(names)))
+    metrics = Metrics(RelaySettings(**UNREACHABLE))
+    metrics(WorkerCreated("wallet", tuple(names)))
+    assert series(metrics, "outbox_relay_trimmed_entries_total") == {(OTHER,): 0}
+    metrics(Outcomes("wallet", {}, 0.1, calls={names[-1]: Durations.of([1])}, failed_calls={names[-1]: 1}))
+    metrics(Published(names[-1], 1, 10, False, 0.01))
+    assert series(metrics, "outbox_consumer_handler_failures_total")["wallet", names[-1]] == 1
+    assert series(metrics, "outbox_relay_published_events_total")["new", names[-1]] == 10
 
 
 def test_stall_gauge_follows_loop_health() -> None:

@@ -38,11 +38,11 @@ Labels = frozenset[tuple[str, str]]
 
 #: The allowed labels and values. Any other might create a series per event, job, batch or process.
 BOUNDED = {
-    "code": set(BY_HARM),
+    "code": set(BY_HARM) | {"unreachable", "ConnectionError", "TimeoutError"},
     "condition": {"backfilling", "stalled", "skipped", "expired", "needs_start"},
     "consumer": {"wallet", "mailer", "ledger", ""},
     "group": {"wallet", "mailer", "ledger"},
-    "handler": {"paid", "send", "credited"},
+    "handler": {"paid", "send", "credited", "limited"},
     "kind": {"new", "again"},
     "le": {*map(str, LIMITS_SECONDS), "+Inf"},
     "level": {"error", "warning"},
@@ -52,7 +52,7 @@ BOUNDED = {
     "reason": {"dead_letters", "waiting", "copy"},
     "server": {"postgresql", "redis"},
     "status": {"ready", "delayed", "running", "orphaned"},
-    "stream": {"payments", "accounts", "queue/mail"},
+    "stream": {"payments", "accounts", "queue/mail", ""},
     "table": {"outbox", "outbox_batch", "outbox_stream"}
     | {"processed_messages", "entity_versions", "message_failures", "dead_letters"},
     "topic": {"payments", "accounts", "queue/mail"},
@@ -309,7 +309,8 @@ def test_commands_serve_their_metrics(harness: RelayHarness, side: str) -> None:
     harness.write(3)
     if side == "relay":
         published = 'outbox_relay_published_events_total{kind="new",stream="accounts"} 3.0'
-        eventually(lambda: exported("outbox_relay_published") == [published])
+        republished = 'outbox_relay_published_events_total{kind="again",stream="accounts"} 0.0'
+        eventually(lambda: exported("outbox_relay_published") == [published, republished])
     else:
         drain(harness.relay())
         applied = 'outbox_consumer_deliveries_total{consumer="ledger",outcome="applied"} 3.0'

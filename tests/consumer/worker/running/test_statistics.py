@@ -108,6 +108,13 @@ def test_every_kind_of_call_is_counted(run, metrics, engine, concurrency, is_joi
     assert min(_values(metrics, "seconds_sum").values()) >= 0.05
 
 
+def test_failure_counter_of_an_idle_handler_is_zero(run, metrics):
+    app = Consumer("shop", topics=["orders"])
+    app.on("placed")(lambda event, session: None)
+    run(app, [])
+    assert _values(metrics, "failures_total") == {"placed": 0}
+
+
 def test_each_part_of_a_split_batch_is_one_call(run, metrics):
     app = Consumer("shop", topics=["orders"])
     failed = []
