@@ -19,6 +19,7 @@ from consumer.ledger.states import state_digest
 from consumer.ledger.versions import StoredVersion
 from outbox.envelope import Envelope
 from outbox.envelope.scope import scope_of
+from outbox.telemetry.sentry import ErrorScope
 from outbox.transport import Delivery, Settled
 
 
@@ -155,6 +156,7 @@ class Item:
     dead_letter: DeadLetter | None = None  # for DEAD
     conflict: StoredVersion | None = None  # the stored version which shows that its entity's versions were reused
     # The call and its commit.
+    error_scope: ErrorScope | None = None  # of its latest call, for the log records that follow the call
     result: JobResult = NO_RESULT
     seconds: float = 0.0  # spent on its calls and transactions; a unit's first item has those of the whole unit
     outcome: Outcome | None = None  # None until it is decided and, if it needs a transaction, committed

@@ -376,6 +376,7 @@ class Processor:
                 timeout = HandlerTimeout("the handler could not be interrupted, and its worker was stopped")
                 item = Item(items[0].delivery, items[0].event, items[0].handler, items[0].ordering_key)
                 item.entry = items[0].entry
+                item.error_scope = items[0].error_scope
                 item.fail(timeout, Cause.EVENT)
                 # The handler may block the event loop, or hold the application's last connection.
                 transactions = self._transactions_on(lambda _: self._databases.own(), owns_connection=True)

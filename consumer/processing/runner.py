@@ -27,7 +27,7 @@ from consumer.processing.django_support.journal import closing_statements, has_r
 from consumer.processing.durability import Durability
 from consumer.processing.failures import errors
 from consumer.processing.failures.policy import hook_notice
-from consumer.processing.failures.reporting import Reporter, has_log_records
+from consumer.processing.failures.reporting import Reporter, has_log_records, in_error_scope
 from consumer.processing.outcomes import APPLIED, DUPLICATE, LOCKED, READY, Cause, Item, Outcome
 from consumer.processing.planning import Unit
 from consumer.processing.recovery import Recovery
@@ -37,6 +37,7 @@ from outbox import clock
 from outbox.envelope.context import RestoredContext
 from outbox.envelope.scope import scope_headers
 from outbox.errors import DatabaseUnavailable, SettingsError
+from outbox.telemetry.sentry import new_error_scope
 from outbox.telemetry.tracing import HandlerSpan, is_traced
 
 _NO_SPAN = nullcontext()
@@ -201,7 +202,10 @@ class UnitRunner:
         headers = events[0].headers
         if handler.batch:  # its events share only their scope
             headers = scope_headers(headers)
-        with span, RestoredContext(headers):
+        error_scope = new_error_scope()
+        for item in running:
+            item.error_scope = error_scope
+        with error_scope(), span, RestoredContext(headers):
             running[0].result = invocation.call(events, overdue, is_job=consumer.has_queues)
 
     def _commit(
@@ -288,7 +292,8 @@ class UnitRunner:
 
     def _close(self, invocation: Invocation, item: Item, *, committed: bool | None) -> list[HookFailure]:
         """Run the hooks that follow the transaction, and log their failures."""
-        failures = invocation.close(committed=committed)
+        with in_error_scope(item):
+            failures = invocation.close(committed=committed)
         for failure in failures:
             self._steps.reporter.hook_failed(item, failure.error)
         return failures

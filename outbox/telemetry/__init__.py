@@ -5,6 +5,7 @@
 - `endpoint`: the HTTP server for health probes and metrics.
 - `logs`: log formatters and configuration.
 - `repeats`: rate limiting of repeated log messages.
+- `sentry`: a Sentry scope for each handler call.
 - `tracing`: OpenTelemetry spans and context propagation.
 """
 

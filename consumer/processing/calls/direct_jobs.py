@@ -18,6 +18,7 @@ from consumer.processing.failures.policy import cause_of
 from consumer.processing.outcomes import CALLED, Item
 from outbox import clock
 from outbox.envelope.context import RestoredContext
+from outbox.telemetry.sentry import new_error_scope
 from outbox.telemetry.tracing import HandlerSpan, is_traced
 
 #: Called with the items of a handler call when it starts, and with none when it is over.
@@ -57,10 +58,11 @@ class DirectCaller:
         if item.needs_admission and not self._admit(item):
             item.advance(CALLED)
             return
+        item.error_scope = new_error_scope()
         listener([item])
         started = clock.monotonic()
         try:
-            with self._span(item), RestoredContext(item.event.headers), self._request():
+            with item.error_scope(), self._span(item), RestoredContext(item.event.headers), self._request():
                 item.result = call_without_transaction(item.handler, item.event, partial(self._overdue, [item]))
         except Exception as error:
             item.fail(error, cause_of(item, error))
@@ -77,10 +79,11 @@ class DirectCaller:
         if item.needs_admission and not await asyncio.to_thread(self._admit, item):
             item.advance(CALLED)
             return
+        item.error_scope = new_error_scope()
         listener([item])
         started = clock.monotonic()
         try:
-            with self._span(item), RestoredContext(item.event.headers), self._request():
+            with item.error_scope(), self._span(item), RestoredContext(item.event.headers), self._request():
                 overdue = partial(self._overdue, [item])
                 item.result = await call_without_transaction_async(item.handler, item.event, overdue)
         except Exception as error:

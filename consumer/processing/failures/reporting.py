@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Iterable, Mapping, Sequence
+from contextlib import AbstractContextManager
 
 from consumer.handlers import Consumer
 from consumer.ledger import DeadLetter, ScheduledRetry
@@ -16,6 +17,7 @@ from outbox.envelope import Envelope
 from outbox.envelope.context import context_of
 from outbox.loggers import Logger
 from outbox.telemetry.repeats import SECONDS, RepeatKey, RepeatLimiter, Throttle
+from outbox.telemetry.sentry import new_error_scope
 from outbox.text.counts import format_count
 from outbox.text.exceptions import SafeError, trim_traceback
 from outbox.transport.reports import NO_ORDER_REMEDY
@@ -47,40 +49,47 @@ class Reporter:
         self._locked_log = Throttle(_REMINDER_SECONDS)
 
     def committed(self, items: Iterable[Item]) -> None:
-        """Log the outcomes of a unit. It is called only if `has_log_records`, which must cover each case here."""
+        """Log the outcomes of a unit."""
         for item in items:
-            if item.pending_dead_letter:  # logged when it was decided
-                if item.failure and item.outcome in (DEAD, RETRY):
-                    self._callback_failed(item, item.failure)
-            elif item.dead_letter and (item.outcome is DEAD or _awaits_callback(item)):
-                self._dead_letter(item, item.dead_letter)
-            elif item.failure and item.failure.requested_delay is not None:
-                _log_event(logging.DEBUG, "retry_later", "the handler postponed %s", item)
-            elif item.outcome is RETRY and item.next_retry and item.failure:
-                self._retry(item, item.next_retry, item.failure)
-            elif item.outcome is PARKED and item.event and item.needs_order:
-                self._no_order(item.event.type)
-            elif item.outcome is PARKED and item.event and item.handler is None and item.entity is None:
-                self._no_handler(item.event.type)
-            elif item.outcome is PARKED and item.event and item.dead_letter:
-                self._unreadable(item.event.type, item.dead_letter)
-            elif item.conflict and item.outcome in (APPLIED, STALE):
-                self._version_reused(item, item.conflict)
-            elif item.outcome is DUPLICATE and item.failure and _is_handlers_fault(item.failure):
-                text = "the handler of %s failed, but is not retried: another worker took the event, or it sent COMMIT"
-                _log_event(logging.WARNING, "failure_superseded", text, item, item.failure.error)
-            if item.failure:
-                self._advise(item.failure.error)
+            with in_error_scope(item):
+                self._outcome(item)
+
+    def _outcome(self, item: Item) -> None:
+        """Log one outcome. It is called only if `has_log_records`, which must cover each case here."""
+        if item.pending_dead_letter:  # logged when it was decided
+            if item.failure and item.outcome in (DEAD, RETRY):
+                self._callback_failed(item, item.failure)
+        elif item.dead_letter and (item.outcome is DEAD or _awaits_callback(item)):
+            self._dead_letter(item, item.dead_letter)
+        elif item.failure and item.failure.requested_delay is not None:
+            _log_event(logging.DEBUG, "retry_later", "the handler postponed %s", item)
+        elif item.outcome is RETRY and item.next_retry and item.failure:
+            self._retry(item, item.next_retry, item.failure)
+        elif item.outcome is PARKED and item.event and item.needs_order:
+            self._no_order(item.event.type)
+        elif item.outcome is PARKED and item.event and item.handler is None and item.entity is None:
+            self._no_handler(item.event.type)
+        elif item.outcome is PARKED and item.event and item.dead_letter:
+            self._unreadable(item.event.type, item.dead_letter)
+        elif item.conflict and item.outcome in (APPLIED, STALE):
+            self._version_reused(item, item.conflict)
+        elif item.outcome is DUPLICATE and item.failure and _is_handlers_fault(item.failure):
+            text = "the handler of %s failed, but is not retried: another worker took the event, or it sent COMMIT"
+            _log_event(logging.WARNING, "failure_superseded", text, item, item.failure.error)
+        if item.failure:
+            self._advise(item.failure.error)
 
     def summarize(self, immediately: bool = False) -> None:
         """Log the number of failures that were not logged individually."""
         for level, failures in self._failures.items():
             for (event_type, _), number, last in failures.take_summaries(immediately):
-                _log.log(
-                    level, "handler failed %s within a minute: %s, most recently %s",
-                    format_count(number, "more time"), event_type, last,
-                    extra={"action": "handler_failed", "more": number},
-                )  # fmt: skip
+                error_scope = new_error_scope()  # without the breadcrumbs of earlier summaries, which name tenants
+                with error_scope():
+                    _log.log(
+                        level, "handler failed %s within a minute: %s, most recently %s",
+                        format_count(number, "more time"), event_type, last,
+                        extra={"action": "handler_failed", "more": number},
+                    )  # fmt: skip
         for (event_type, _), number, last in self._reuses.take_summaries(immediately):
             _log.warning(
                 "consumer %s found more reused versions of %s within a minute: %d, most recently of key %s",
@@ -252,6 +261,12 @@ def has_log_records(outcomes: Mapping[Item, Outcome]) -> bool:
     return False
 
 
+def in_error_scope(item: Item) -> AbstractContextManager[None]:
+    """Return a context with the error scope of the item's latest call, or with a new one if it has had no call."""
+    scope = item.error_scope or new_error_scope()
+    return scope()
+
+
 def _log_event(level: int, action: str, text: str, item: Item, error: BaseException | None = None) -> None:
     """Log `text`, whose one placeholder names the event."""
     event = item.event
@@ -263,7 +278,8 @@ def _log_event(level: int, action: str, text: str, item: Item, error: BaseExcept
         detail = f": {brief(error)}"
         exc_info = SafeError(error).exception()
     extra = {"action": action, **_event_fields(event)}
-    _log.log(level, text + "%s", subject, detail, extra=extra, exc_info=exc_info)
+    with in_error_scope(item):
+        _log.log(level, text + "%s", subject, detail, extra=extra, exc_info=exc_info)
 
 
 def _event_fields(event: Envelope | None) -> dict[str, object]:
