@@ -112,12 +112,20 @@ def _outbox_name(value: str | None) -> str | None:
     return value
 
 
+def _parse_lanes(text: str) -> dict[str, int]:
+    lanes: dict[str, int] = {}
+    for item in filter(str.strip, text.split(",")):
+        topic, _, count = map(str.strip, item.partition("="))
+        if not (count.isascii() and count.isdigit()):
+            raise ValueError("must look like payments=8,orders=2")
+        if lanes.setdefault(topic, int(count)) != int(count):
+            raise ValueError(f"topic {topic!r} is given both {lanes[topic]} and {count} lanes; list it once")
+    return lanes
+
+
 def _lanes(value: object) -> object:
     if isinstance(value, str):
-        pairs = [item.partition("=") for item in value.split(",") if item.strip()]
-        if not all(sep and count.strip().isascii() and count.strip().isdigit() for _, sep, count in pairs):
-            raise ValueError("must look like payments=8,orders=2")
-        value = {topic.strip(): int(count) for topic, _, count in pairs}
+        value = _parse_lanes(value)
     if isinstance(value, dict):
         for topic, count in value.items():
             try:
@@ -140,6 +148,8 @@ def _consumer_databases(value: object) -> object:
         location, _, query = url.rpartition("?")
         options = query.split("&") if location else []
         schemas = [option for option in options if option.startswith("schema=")]
+        if len(set(schemas)) > 1:
+            raise ValueError("a URL has several schema options; list the URL once for each schema")
         if schemas:
             url = f"{location}?{'&'.join(option for option in options if option not in schemas)}".removesuffix("?")
         pairs.append((url, unquote(schemas[-1].removeprefix("schema=")) if schemas else None))

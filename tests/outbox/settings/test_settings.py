@@ -16,6 +16,7 @@ from consumer.settings import ConsumerSettings
 from outbox import jobs
 from outbox.errors import SettingsError
 from outbox.settings import (
+    DashboardSettings,
     RelaySettings,
     Settings,
     address_from_environment,
@@ -66,6 +67,7 @@ def settings(**values: Any) -> RelaySettings:
         ({"schema_name": "pg_toast"}, "OUTBOX_SCHEMA", "pg_"),
         ({"lanes": "payments"}, "OUTBOX_LANES", "payments=8,orders=2"),
         ({"lanes": "payments=many"}, "OUTBOX_LANES", "payments=8,orders=2"),
+        ({"lanes": "a=8, b=1, a =2"}, "OUTBOX_LANES", "'a' is given both 8 and 2 lanes"),
         ({"lanes": "payments=0"}, "OUTBOX_LANES", "1 to 1024"),
         ({"lanes": {"payments": 1025}}, "OUTBOX_LANES", "1 to 1024"),
         ({"lanes": {"pay:ments": 2}}, "OUTBOX_LANES", "topic"),
@@ -94,7 +96,7 @@ def test_arguments_override_the_environment(monkeypatch: pytest.MonkeyPatch) -> 
         "DATABASE_URL": DATABASE,
         "REDIS_URL": REDIS,
         "OUTBOX_BATCH_ROWS": "7",
-        "OUTBOX_LANES": " payments=8, orders=2,",
+        "OUTBOX_LANES": " payments=8, orders=2, payments=8,",
         "OUTBOX_SCHEMA": "TenantA",
         "OUTBOX_KEY_PREFIX": "t1:a",
         "OUTBOX_POLL_MAX_SECONDS": "",
@@ -378,3 +380,9 @@ def test_jobs_reject_invalid_key_prefixes(prefix: Any) -> None:
         jobs.enqueue("redis://127.0.0.1:1", prefix=prefix)
     with pytest.raises(SettingsError, match="prefix: must match"):
         jobs.state("redis://127.0.0.1:1", "mail", uuid.uuid4(), prefix=prefix)
+
+
+def test_consumer_database_with_two_schemas_is_refused() -> None:
+    urls = {"database_url": "postgresql://unused/db", "redis_url": "redis://unused"}
+    with pytest.raises(SettingsError, match="several schema options"):
+        DashboardSettings(**urls, dashboard_consumer_databases="postgresql://unused/a?schema=x&schema=y")
