@@ -11,13 +11,14 @@ import psycopg
 import typer
 
 from consumer.cli.loading import load_or_report
-from consumer.cli.options import OptionalName, Schema, Target, load_settings, open_operations
+from consumer.cli.options import OptionalName, Schema, Targets, load_settings, open_operations
 from consumer.cli.output import explain_empty
 from consumer.ledger import Ledger, Operations
 from consumer.ledger.schedules import SCHEDULED
-from consumer.operations.doctor import examine
+from consumer.operations.startup import examine_all
 from consumer.operations.views import printed_reason
 from consumer.processing.lending.startup import default_settings
+from consumer.runtime.slots import check_distinct
 from consumer.settings import ConsumerSettings
 from consumer.worker.pausing.limits import limit_effect, topics_at_limit
 from outbox.cli.commands import AsJson, Everything, Json, Strict, TransactionSeconds, report
@@ -153,7 +154,7 @@ def _print_problems(consumers: Iterable[ConsumerStatus]) -> None:
 
 
 def doctor(
-    target: Target,
+    targets: Targets,
     schema: Schema = None,
     as_json: AsJson = False,
     strict: Strict = False,
@@ -162,11 +163,15 @@ def doctor(
 ) -> None:
     """Check the servers, tables and settings, and report problems with their remedies. Changes nothing.
 
+    Pass the same consumers as to `consumer run`, because their connections add up.
+
     Exit code 0: no errors; 1: errors; 3: with --strict, warnings.
 
     Example: as a deployment check: consumer doctor myapp.handlers:wallet --strict
     """
     limits = Limits(transaction_seconds=transaction_seconds)
-    consumer = load_or_report(target)
-    findings = examine(consumer, load_settings(schema, **default_settings([consumer])), limits)
+    consumers = [load_or_report(target) for target in targets]
+    check_distinct(consumers)
+    settings = load_settings(schema, **default_settings(consumers))
+    findings = examine_all(consumers, settings, limits, is_starting=False)
     report(findings, as_json=as_json, strict=strict, everything=everything)

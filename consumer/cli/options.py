@@ -21,6 +21,9 @@ from outbox.settings import RelaySettings, check_schema, database_url_from_envir
 from outbox.transport import CONSUMER_NAME
 
 Target = Annotated[str, typer.Argument(metavar="MODULE:NAME", help="The Consumer, e.g. myapp.handlers:wallet.")]
+Targets = Annotated[
+    list[str], typer.Argument(metavar="MODULE:NAME...", help="One or more Consumers, e.g. myapp.handlers:wallet.")
+]
 Schema = Annotated[
     str | None, typer.Option("--schema", help="Schema of the consumer's tables; default: CONSUMER_SCHEMA, else public.")
 ]

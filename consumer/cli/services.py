@@ -11,7 +11,7 @@ from typing import Annotated, NoReturn
 import typer
 
 from consumer.cli.loading import load_or_report
-from consumer.cli.options import Schema, load_settings
+from consumer.cli.options import Schema, Targets, load_settings
 from consumer.cli.reloading import run_with_reload
 from consumer.handlers import Consumer
 from consumer.operations.startup import examine_all, log_handlers
@@ -47,9 +47,7 @@ _log = Logger("consumer")
 
 def run(
     context: typer.Context,
-    targets: Annotated[
-        list[str], typer.Argument(metavar="MODULE:NAME...", help="One or more Consumers, e.g. myapp.handlers:wallet.")
-    ],
+    targets: Targets,
     schema: Schema = None,
     strict: StrictStart = False,
     log_level: LogLevel = "info",

@@ -70,13 +70,19 @@ _PAUSE_SHARE = 0.8
 
 
 def examine(
-    consumer: Consumer, settings: ConsumerSettings, limits: Limits | None = None, *, hosted: Sequence[Consumer] = ()
+    consumer: Consumer,
+    settings: ConsumerSettings,
+    limits: Limits | None = None,
+    *,
+    hosted: Sequence[Consumer] = (),
+    is_starting: bool = False,
 ) -> list[Finding]:
     """Run all consumer checks. They are read-only, and an unavailable server is reported as a finding.
 
     Args:
-        hosted: All consumers of a starting process, whose connections add up. Their workers check each ``database``,
-            which a lifespan may have yet to configure. Default: only `consumer`.
+        hosted: All consumers of the process, whose connections add up. Default: only `consumer`.
+        is_starting: Their workers are starting. Those check each ``database``, which a lifespan may have yet to
+            configure.
     """
     examination, limits, facts = Examination(), limits or Limits(), None
     has_tables = False
@@ -97,21 +103,21 @@ def examine(
             ):
                 examination.add(transactions(connection, limits))
                 examination.add(_prepared(connection, settings))
-                examination.add(_search_path(connection, settings, None if hosted else consumer.database))
-                if not hosted:
+                examination.add(_search_path(connection, settings, None if is_starting else consumer.database))
+                if not is_starting:
                     examination.add(_django(connection, consumer))
                 examination.add(check_roles(connection, "consumer", ROLES))
                 findings = tables(connection, "consumer", settings.schema_name, CONSUMING, MAINTENANCE)
                 if has_tables := examination.add(findings):
                     examination.add(_ledger(connection, consumer, settings))
                     examination.add(_keys(connection, settings.schema_name))
-                    if not hosted:  # a starting worker does it anyway
+                    if not is_starting:  # a starting worker does it anyway
                         examination.add(_schedule_names(connection, consumer, settings.schema_name))
                         examination.add(_moved_handlers(connection, consumer, settings.schema_name))
                     unstated_order = Ledger(consumer.name, settings.schema_name).unstated_order
                     parked = examination.attempt(lambda: unstated_order.types(connection))
     # The check of copies would run a lifespan, and a starting worker does it anyway.
-    if has_tables and consumer.copies and not (hosted or consumer.lifespan_function):
+    if has_tables and consumer.copies and not (is_starting or consumer.lifespan_function):
         examination.add(_copies(consumer, settings))
     with open_transport(settings) as router:
         servers = query_servers(examination, router)
@@ -127,12 +133,12 @@ def examine(
             examination.add(check_presence(router, consumer.name))
             examination.add(_streams(router, consumer, streams))
             examination.add(_relay(router, consumer, settings, named))
-            if not hosted:  # an error would keep a strict worker from running its other handlers
+            if not is_starting:  # an error would keep a strict worker from running its other handlers
                 examination.add(check_stated_orders(router, consumer, streams, parked or ()))
             if has_tables:
                 examination.add(check_checkpoints(router, consumer.name, [*streams, *side_streams], settings))
                 examination.add(check_feeds(router, consumer, settings))
-            if has_tables and not hosted:  # a starting worker asks the relay instead
+            if has_tables and not is_starting:  # a starting worker asks the relay instead
                 examination.add(check_new_topics(router, consumer, streams, settings))
     examination.add(clocks(facts, servers, limits))
     return examination.findings

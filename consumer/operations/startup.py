@@ -9,7 +9,7 @@ from consumer.handlers import Consumer
 from consumer.handlers.table import CATCH_ALL
 from consumer.operations.doctor import examine
 from consumer.settings import ConsumerSettings
-from outbox.doctor import Finding
+from outbox.doctor import Finding, Limits
 from outbox.loggers import Logger
 from outbox.transport import queue_of
 
@@ -40,12 +40,17 @@ def log_handlers(consumers: Sequence[Consumer]) -> None:
             _log.info(message, consumer.name, schedule.type, schedule.rule, extra={"action": "consumer_schedule"})
 
 
-def examine_all(consumers: Sequence[Consumer], settings: ConsumerSettings) -> list[Finding]:
+def examine_all(
+    consumers: Sequence[Consumer], settings: ConsumerSettings, limits: Limits | None = None, *, is_starting: bool = True
+) -> list[Finding]:
     """Run `examine` for each consumer. A finding that does not apply to all of them names its consumer.
 
     Findings with the same code and level are merged, because startup checks report each code once.
     """
-    reports = {consumer.name: examine(consumer, settings, hosted=consumers) for consumer in consumers}
+    reports = {
+        consumer.name: examine(consumer, settings, limits, hosted=consumers, is_starting=is_starting)
+        for consumer in consumers
+    }
     if len(reports) == 1:
         return reports[consumers[0].name]
     groups: dict[tuple[str, str], list[Finding]] = {}

@@ -369,7 +369,7 @@ def test_handler_without_an_order_is_reported_once_its_events_have_versions(harn
     harness.write(1)
     drain(harness.relay())
     assert levels() == ["error"]
-    assert levels(hosted=[consumer]) == []
+    assert levels(is_starting=True) == []
     with closing(Worker(consumer, settings(harness))) as worker:
         eventually(lambda: worker.run_once() is None or harness.one("SELECT count(*) FROM message_failures") == 2)
     harness.redis.xtrim(harness.key(), maxlen=0, approximate=False)

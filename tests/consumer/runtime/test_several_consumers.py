@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import threading
 from collections import Counter
 
@@ -102,7 +103,7 @@ def test_one_worker_holds_the_suspect_lock_at_a_time() -> None:
 def test_startup_findings_name_their_consumer_unless_shared(monkeypatch: pytest.MonkeyPatch) -> None:
     shared = error("redis-eviction", "evicts", "Disable eviction.")
     monkeypatch.setattr(
-        startup, "examine", lambda consumer, _, hosted: [shared, error("acl", consumer.topics[0], "Grant.")]
+        startup, "examine", lambda consumer, *_, **__: [shared, error("acl", consumer.topics[0], "Grant.")]
     )
     settings = ConsumerSettings(database_url="postgresql://unused/db", redis_url="redis://unused")
     assert startup.examine_all(CONSUMERS, settings) == [
@@ -133,3 +134,16 @@ def test_poison_message_does_not_dead_letter_the_event_of_another_consumer(site:
     site.run("shop", CONSUMER_CLAIM_SECONDS="3600")
     eventually(lambda: sum(count for (_, outcome), count in outcomes(site).items() if outcome != "waiting") == 2, 120)
     assert outcomes(site) == {("ledger", "dead"): 1, ("audit", "applied"): 1}
+
+
+@pytest.mark.long
+def test_doctor_checks_the_consumers_of_one_command_together(site: ConsumerHarness) -> None:
+    site.hand_out(HANDLERS)
+
+    def connections(*targets: str) -> int:
+        assert site.run("consumer", "doctor", *targets, "--all").wait(60) in (0, 1)
+        return int(re.findall(r"the workers can open (\d+) connections", site.output())[-1])
+
+    assert connections("shop:wallet", "shop:audit") == connections("shop:wallet") + connections("shop:audit")
+    assert site.run("consumer", "doctor", "shop:wallet", "shop:wallet").wait(60) == 1
+    assert "is listed 2 times" in site.output()
