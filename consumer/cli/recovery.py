@@ -30,6 +30,7 @@ from consumer.processing.lending.startup import default_settings
 from consumer.settings import ConsumerSettings
 from outbox.cli import completion
 from outbox.cli.commands import Json, Rate, confirm_or_abort, report_elapsed, signal_flag, with_progress
+from outbox.cli.option_values import duration_parser
 from outbox.diagnostics.connections import open_transport, opened
 from outbox.errors import SchemaError, SettingsError, TransportError
 from outbox.operations.replay import EVENTS_PER_SECOND, replay_positions
@@ -62,7 +63,12 @@ _NOT_COMPARED = {
 def reconcile(
     target: Target,
     days: Annotated[
-        float, typer.Option(min=0.001, max=_MAX_DAYS, help="Compare events recorded within this many days.")
+        float,
+        typer.Option(
+            parser=duration_parser("days", 0.001, _MAX_DAYS),
+            metavar="DURATION",
+            help="Compare events recorded within this time: days (at least 0.001), or a duration such as 12h.",
+        ),
     ] = 7,
     repair: Annotated[
         bool,

@@ -5,15 +5,14 @@ from __future__ import annotations
 import re
 import uuid
 from collections.abc import Sequence
-from datetime import UTC, datetime, timedelta
+from datetime import UTC, datetime
 
 from consumer.ledger import Connection, Operations, Selection
 from outbox.envelope.context import parse_context_option
 from outbox.errors import SettingsError
+from outbox.settings.values import point_in_time
 
-_AGO = re.compile(r"(\d{1,9}(?:\.\d{1,6})?)\s?(s|min|m|h|d)", re.ASCII)
 _ERROR_AT_PLACE = re.compile(r"([^:]+?) at (-|[^:]+:\d+(?: in \S+)?)")
-_AGO_SECONDS = {"s": 1, "m": 60, "min": 60, "h": 3600, "d": 86_400}
 #: The stored reasons that lists print under another name. A filter accepts both.
 _STORED_REASONS = {"retrying": "failed", "missing_version": "gap"}
 
@@ -81,10 +80,6 @@ def _parse_time(option: str, text: str | None, now: datetime) -> datetime | None
     if text is None:
         return None
     try:
-        if ago := _AGO.fullmatch(text):
-            return now - timedelta(seconds=float(ago[1]) * _AGO_SECONDS[ago[2]])
-        return datetime.fromisoformat(text)
-    except (ValueError, OverflowError):
-        raise InvalidFilter(
-            f"{option}: must be a time such as 2026-01-31T12:00:00+03:00 or a duration such as 2h"
-        ) from None
+        return point_in_time(text, now)
+    except ValueError as error:
+        raise InvalidFilter(f"{option}: {error}") from None

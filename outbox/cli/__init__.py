@@ -13,8 +13,8 @@ Each command imports what it uses when it runs, so that ``--help`` loads neither
 - `trace`: the ``trace`` command.
 - `recovery`: the commands ``replay``, ``drop-group`` and ``new-epoch``.
 - `application`: the command groups and the entry point.
-- `commands`, `completion`, `children`, `importing`, `interpreter`, `other_program`, `targets`: code shared with
-  ``consumer``.
+- `commands`, `completion`, `children`, `importing`, `interpreter`, `option_values`, `other_program`, `targets`: code
+  shared with ``consumer``.
 - `top_screen`: the display of ``top``.
 """
 

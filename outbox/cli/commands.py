@@ -23,6 +23,7 @@ from typing import TYPE_CHECKING, Annotated, TypeVar
 import typer
 
 from outbox import clock
+from outbox.cli.option_values import duration_parser, split_roles
 from outbox.cli.other_program import Program
 from outbox.errors import NotStarted, OutboxError, SettingsError, TransportUnavailable
 from outbox.loggers import Logger
@@ -86,13 +87,20 @@ KeepRoles = Annotated[
     list[str] | None,
     typer.Option(
         "--keep",
-        metavar="ROLE",
-        help="Keep or restore this role's access from default privileges. Later migrations remember the choice.",
+        metavar="ROLES",
+        callback=split_roles,
+        help="Keep or restore the access that default privileges give these roles, e.g. app,reports (may be repeated). "
+        "Later migrations remember the choice.",
     ),
 ]
 RevokeRoles = Annotated[
     list[str] | None,
-    typer.Option("--revoke", metavar="ROLE", help="Revoke this role's access even if it has a login or was kept."),
+    typer.Option(
+        "--revoke",
+        metavar="ROLES",
+        callback=split_roles,
+        help="Revoke these roles' access even if they have a login or were kept (may be repeated).",
+    ),
 ]
 StrictStart = Annotated[
     bool,
@@ -103,7 +111,13 @@ StrictStart = Annotated[
     ),
 ]
 TransactionSeconds = Annotated[
-    float, typer.Option("--transaction-seconds", min=0, help="Warn about transactions open longer than this.")
+    float,
+    typer.Option(
+        "--transaction-seconds",
+        parser=duration_parser("seconds", 0),
+        metavar="DURATION",
+        help="Warn about transactions open longer than this: seconds, or a duration such as 10m.",
+    ),
 ]
 Rate = Annotated[float, typer.Option("--rate", min=0, help="Maximum events per second; 0 for no limit.")]
 LogLevel = Annotated[str, typer.Option("--log-level", help="debug, info, warning or error.")]

@@ -10,6 +10,7 @@ from typing import Annotated
 import typer
 
 from outbox.cli.commands import AsJson, Everything, Strict, TransactionSeconds, report
+from outbox.cli.option_values import duration_parser
 from outbox.cli.options import Schema, consumer_schema_name, relay_settings
 from outbox.defaults import MAX_AGE_SECONDS, MAX_FAILING, SUMMARY_ROWS, TRANSACTION_SECONDS
 
@@ -44,7 +45,11 @@ def status(
     max_age: Annotated[
         float,
         typer.Option(
-            "--max-age", min=1, metavar="SECONDS", help="How long an event or a schedule may wait or keep failing."
+            "--max-age",
+            parser=duration_parser("seconds", 1),
+            metavar="DURATION",
+            help="How long an event or a schedule may wait or keep failing: seconds (at least 1), or a duration "
+            "such as 5m.",
         ),
     ] = MAX_AGE_SECONDS,
     max_failing: Annotated[
@@ -94,7 +99,13 @@ def status(
 
 def top(
     interval: Annotated[
-        float, typer.Option("--interval", min=0.2, max=3600, help="Refresh interval in seconds.")
+        float,
+        typer.Option(
+            "--interval",
+            parser=duration_parser("seconds", 0.2, 3600),
+            metavar="DURATION",
+            help="Refresh interval: seconds (0.2 to 3600), or a duration such as 500ms.",
+        ),
     ] = 2.0,
     as_json: Annotated[bool, typer.Option("--json", help="Print rates and problems once, as JSON.")] = False,
     schema: Schema = None,

@@ -7,8 +7,8 @@ import re
 import shlex
 import uuid
 from dataclasses import replace
-from datetime import datetime
-from typing import Annotated
+from datetime import UTC, datetime
+from typing import TYPE_CHECKING, Annotated
 
 import typer
 
@@ -27,7 +27,11 @@ from outbox.cli.commands import (
 from outbox.cli.options import Schema, relay_settings
 from outbox.defaults import EVENTS_PER_SECOND
 from outbox.envelope import is_queue
+from outbox.settings.values import point_in_time
 from outbox.text.counts import format_count
+
+if TYPE_CHECKING:
+    from outbox.operations.replay import Selection
 
 
 def drop_group(
@@ -113,7 +117,9 @@ def replay(
     key: Annotated[str | None, typer.Option(help="Only events of this key.")] = None,
     type: Annotated[str | None, typer.Option(help="Only events of this type.")] = None,
     id: Annotated[list[uuid.UUID] | None, typer.Option(help="Only these event ids (may be repeated).")] = None,
-    since: Annotated[str | None, typer.Option(help="Recorded at or after, e.g. 2026-01-31T12:00:00+03:00.")] = None,
+    since: Annotated[
+        str | None, typer.Option(help="Recorded at or after: 2026-01-31T12:00:00+03:00, or 2h for 2 hours ago.")
+    ] = None,
     until: Annotated[str | None, typer.Option(help="Recorded before this time.")] = None,
     batch: Annotated[str | None, typer.Option(help="Only this batch number, or a range such as 1200-1250.")] = None,
     after: Annotated[int, typer.Option(help="Resume after this position, as printed by an earlier replay.")] = 0,
@@ -206,7 +212,7 @@ def replay(
             if not done:
                 typer.echo(
                     f"stopped after {format_count(last.events, 'event')}; resume with: "
-                    f"{_resume_command(context, last.position)}",
+                    f"{_resume_command(context, selection, last.position)}",
                     err=True,
                 )
         if as_json:
@@ -217,10 +223,15 @@ def replay(
             typer.echo(f"{format_count(last.events, 'event')} republished")
 
 
-def _resume_command(context: typer.Context, position: int) -> str:
+def _resume_command(context: typer.Context, selection: Selection, position: int) -> str:
     """Return the command line that resumes this replay after `position`."""
     words = ["outbox", "replay"]
-    for name, value in context.params.items():
+    # A duration such as 2h would select other events by then.
+    times = {
+        "since": selection.since and selection.since.isoformat(),
+        "until": selection.until and selection.until.isoformat(),
+    }
+    for name, value in (context.params | times).items():
         if name == "as_json":
             words += ["--json"] * value
         elif name not in ("yes", "after") and value is not None:
@@ -242,6 +253,6 @@ def _parse_time(option: str, text: str | None) -> datetime | None:
     if text is None:
         return None
     try:
-        return datetime.fromisoformat(text)
-    except ValueError:
-        raise WrongCommandLine(f"{option}: expected a time such as 2026-01-31T12:00:00+03:00") from None
+        return point_in_time(text, datetime.now(UTC))
+    except ValueError as error:
+        raise WrongCommandLine(f"{option}: {error}") from None

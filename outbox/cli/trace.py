@@ -16,6 +16,7 @@ import typer
 
 from outbox.cli import completion
 from outbox.cli.commands import Json, WrongCommandLine, report_elapsed
+from outbox.cli.option_values import duration_parser
 from outbox.cli.options import Schema, consumer_schema_name, relay_settings
 from outbox.errors import SettingsError
 from outbox.text.exceptions import storable
@@ -47,8 +48,10 @@ def trace(
         float,
         typer.Option(
             "--seconds",
-            min=0,
-            help="Time limit for each search. The outbox has no index on IDs, keys or context values.",
+            parser=duration_parser("seconds", 0),
+            metavar="DURATION",
+            help="Time limit for each search: seconds, or a duration such as 2m. "
+            "The outbox has no index on IDs, keys or context values.",
         ),
     ] = 10.0,
     as_json: Json = False,

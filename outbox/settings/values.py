@@ -1,8 +1,9 @@
-"""Text cleanup and durations for values from environment variables and files."""
+"""Text cleanup, durations and times for values from environment variables, files and options."""
 
 from __future__ import annotations
 
 import re
+from datetime import UTC, datetime, timedelta
 from decimal import Decimal
 from typing import Final
 
@@ -51,3 +52,18 @@ def duration(value: str, unit: str) -> str:
     if not terms or _TERM.sub("", value) or any(name not in _UNIT_SECONDS for _, name in terms):
         raise ValueError(f"must be a number of {unit}, or a duration such as 0.5s, 250ms, 5m, 1h30m or 7d")
     return f"{sum(Decimal(number) * _UNIT_SECONDS[name] for number, name in terms) / _UNIT_SECONDS[unit]:f}"
+
+
+def point_in_time(value: str, now: datetime) -> datetime:
+    """Convert an ISO 8601 time, or a duration such as ``2h``, which is counted back from `now`.
+
+    Raises:
+        ValueError: The value is neither. A plain number has no unit, and so is not a duration.
+    """
+    value = value.strip()
+    try:
+        if value and not _TERM.sub("", value):
+            return now.astimezone(UTC) - timedelta(seconds=float(duration(value, "seconds")))
+        return datetime.fromisoformat(value)
+    except (ValueError, OverflowError):
+        raise ValueError("must be a time such as 2026-01-31T12:00:00+03:00 or a duration such as 2h") from None

@@ -13,6 +13,7 @@ import sys
 import threading
 from collections import Counter
 from collections.abc import Callable, Sequence
+from datetime import UTC, datetime, timedelta
 from pathlib import Path
 from typing import Any
 
@@ -135,7 +136,8 @@ def test_signal_stops_the_replay_and_the_printed_command_resumes_it(
     ids = harness.write(20) + harness.write(1, topic="other")
     drain(harness.relay())
     until = "2100-01-01 00:00+00:00"
-    process = start_process(harness, "--topic", TOPIC, "--until", until, "--group", "x", "--rate", "0.001")
+    options = ("--topic", TOPIC, "--since", "2h", "--until", until, "--group", "x", "--rate", "0.001")
+    process = start_process(harness, *options)
     side = replay_stream(TOPIC, "x")
     eventually(lambda: harness.length(side))  # the second event is due in 1,000 seconds
     process.send_signal(number)
@@ -144,8 +146,11 @@ def test_signal_stops_the_replay_and_the_printed_command_resumes_it(
     found = re.search(r"^stopped after (\d+) events?; resume with: (.*)$", output, re.MULTILINE)
     assert found, output
     assert harness.length(side) == int(found[1]) == 1
-    assert found[2] == f"outbox replay --topic {TOPIC} --until '{until}' --group x --rate 0.001 --after 1 --yes"
     words = shlex.split(found[2])
+    since = words[words.index("--since") + 1]  # a time, because the duration would exclude more events later
+    assert timedelta(hours=2) <= datetime.now(UTC) - datetime.fromisoformat(since) < timedelta(hours=3)
+    times = f"--since {since} --until 2100-01-01T00:00:00+00:00"
+    assert found[2] == f"outbox replay --topic {TOPIC} {times} --group x --rate 0.001 --after 1 --yes"
     rest = command(harness, *words[2:], "--rate", "0")
     assert (rest.returncode, rest.stdout.splitlines()[-1]) == (0, "19 events republished"), rest.stderr
     assert harness.ids(side) == ids[:20]
