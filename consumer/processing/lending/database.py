@@ -81,6 +81,9 @@ class Scope(AbstractContextManager[None]):
     def open_session(self, handler: Registered) -> Any:
         """Return the handler's second argument."""
 
+    def keep_options(self) -> None:
+        """Let the execution options that the wrapper has set on `session` last until the event ends."""
+
     def commit_session(self) -> None:
         """Commit `session` if it is a Session in a transaction. Django commits by itself."""
 

@@ -128,6 +128,7 @@ class HandlerInvocation:
                 with Contained():
                     return self._call_function(arguments)
             with Wrapped(handler.around, argument, scope.session), Contained():
+                scope.keep_options()
                 result = self._call_function(arguments)
             scope.commit_session()
             return result

@@ -2,7 +2,8 @@
 
 * `sqlalchemy_engine`: engines and session factories. `sqlalchemy_scope` is one handler call on them.
   `sqlalchemy_pool` diverts its checkouts, and `sqlalchemy_sessions` follows its Sessions through
-  `sqlalchemy_listeners`. `sqlalchemy_text` compiles a returned statement.
+  `sqlalchemy_listeners`. `sqlalchemy_options` keeps its execution options, and `sqlalchemy_text` compiles a returned
+  statement.
 * `own_engine`, `async_engine`: the engines of a consumer that has no ``database``.
 * `async_drivers`: the driver's connection under an async engine.
 * `flask_extension`: Flask-SQLAlchemy's ``db``.

@@ -87,7 +87,8 @@ class SessionBind(OptionEngine):
             return Connection(self._proxied)
         view: Any = scope.checkouts.check_out()
         connection = Connection(self._proxied, view)
-        scope.inherit_options(connection)
+        if scope.options:
+            scope.options.on_connect(connection)
         return connection
 
     def raw_connection(self) -> Any:

@@ -80,15 +80,17 @@ def _on_begin(session: Session, _transaction: SessionTransaction, connection: Co
         tracked.is_foreign = True
         tracked.other_connections.append(connection)
         return
-    if isinstance(pooled, PooledView) or connection is scope.owner.test_connection:
-        tracked.is_lent = True
-    elif _must_stay_joined(scope, session) and session.bind is not connection:
+    has_connected = isinstance(pooled, PooledView) and connection.engine is scope.owner.engine
+    if not isinstance(pooled, PooledView) and connection is not scope.owner.test_connection:
+        if not _must_stay_joined(scope, session) or session.bind is connection:
+            return
         pooled.close()
         connection._dbapi_connection = scope.checkouts.check_out()  # type: ignore[assignment]  # a view
-        tracked.is_lent = True
-        scope.inherit_options(connection)
-    if session is scope.session and scope.loan.is_own:
-        scope.latest_connection = connection
+    tracked.is_lent = True
+    if scope.options:
+        scope.options.on_begin(connection, has_connected=has_connected)
+        if session is scope.session:
+            scope.options.follow(connection)
 
 
 def _must_stay_joined(scope: EngineScope, session: Session) -> bool:

@@ -13,6 +13,7 @@ from sqlalchemy.orm import Session
 from consumer.handlers import Registered, separate_commit
 from consumer.processing.lending import leftovers
 from consumer.processing.lending.adapters import other_engines
+from consumer.processing.lending.adapters.sqlalchemy_options import EventOptions
 from consumer.processing.lending.adapters.sqlalchemy_pool import Checkouts, PooledView
 from consumer.processing.lending.adapters.sqlalchemy_sessions import TrackedSession, has_unflushed_work
 from consumer.processing.lending.adapters.sqlalchemy_text import driver_sql
@@ -24,9 +25,6 @@ from outbox.posix import register_at_fork
 _by_session: dict[Session, EngineScope] = {}
 # A child that a handler forks must not use its parent's connection.
 register_at_fork(after_in_child=_by_session.clear)
-#: The execution options that describe one transaction.
-_TRANSACTION_OPTIONS = ("isolation_level", "postgresql_readonly", "postgresql_deferrable")
-_UNSET = object()
 
 
 class Owner(Protocol):
@@ -54,7 +52,7 @@ class EngineScope(Scope):
         self.loan = loan
         self.checkouts = checkouts
         self.session = None
-        self.latest_connection: Connection | None = None  # of `session`, if the consumer has no ``database``
+        self.options: EventOptions | None = None  # if the consumer has a wrapper, or no ``database``
         self.needs_closing = False
         self.sessions: dict[Session, TrackedSession] = {}
         self.unflushed: set[Session] = set()  # when the handler returned; a teardown function may still commit them
@@ -124,27 +122,20 @@ class EngineScope(Scope):
         self.session = getattr(session, "sync_session", session)
         self.track(self.session)
         _by_session[self.session] = self
+        if handler.around or self.loan.is_own:
+            engine = self.owner.engine
+            self.options = EventOptions(engine, self.session, self.owner.test_connection)
+            if self.owner.lends_to_engine:  # an ``engine_connect`` listener would slow each of the engine's statements
+                vars(engine).setdefault("connect", partial(_connect_with_options, engine))
         return session
 
     def commit_session(self) -> None:
         if self.session.in_transaction():
             self.session.commit()
 
-    def inherit_options(self, connection: Connection) -> None:
-        """Give a new Connection the execution options of `latest_connection`, except those that it has set itself.
-
-        A Session gets a new Connection for each transaction, and would lose the tenant in its ``schema_translate_map``.
-        """
-        if self.latest_connection is None:
-            return
-        defaults = connection.engine.get_execution_options()
-        current = connection.get_execution_options()
-        inherited: dict[str, Any] = {}
-        for name, value in self.latest_connection.get_execution_options().items():
-            if name not in _TRANSACTION_OPTIONS and current.get(name, _UNSET) is defaults.get(name, _UNSET):
-                inherited[name] = value
-        if inherited:
-            connection.execution_options(**inherited)
+    def keep_options(self) -> None:
+        if self.options and not self.loan.is_own:
+            self.options.freeze()
 
     def driver_sql(self, statement: object) -> str | None:
         return driver_sql(statement, self.session, self.owner.lending_engine)
@@ -164,6 +155,8 @@ class EngineScope(Scope):
         return [*self.checkouts.rollback_hooks, *of_sessions]
 
     def close(self, *, committed: bool | None) -> None:
+        if self.options:
+            self.options.close()
         for session, tracked in self.sessions.items():
             tracked.finish()
             if session is self.session:
@@ -218,6 +211,14 @@ def borrower(pool: Pool) -> EngineScope | None:
 def _engine_borrower(pool: Pool) -> EngineScope | None:
     scope = borrower(pool)
     return scope if scope and scope.owner.lends_to_engine else None
+
+
+def _connect_with_options(engine: Engine) -> Connection:
+    connection = type(engine).connect(engine)
+    scope = engine_scope()
+    if scope and scope.options and scope.owner.engine is engine and isinstance(connection.connection, PooledView):
+        scope.options.on_connect(connection)
+    return connection
 
 
 def lend_view(pool: Pool) -> PooledView | None:

@@ -1,10 +1,12 @@
-"""Without ``database``, the execution options of the session's connection last until the event ends."""
+"""The execution options of the wrapper last until the event ends. Without ``database``, so do the handler's."""
 
 from concurrent.futures import ThreadPoolExecutor
 
+import flask
 import pytest
+from flask_sqlalchemy import SQLAlchemy
 from sqlalchemy import insert
-from sqlalchemy.orm import Session, sessionmaker
+from sqlalchemy.orm import Session, scoped_session, sessionmaker
 
 from consumer import Consumer, Execute, separate_transaction
 from consumer.testing import Rehearsal
@@ -156,7 +158,140 @@ def test_options_in_a_rehearsal(bank, consumer):
     assert notes(bank) == (["first", "second"], ["following"])
 
 
-def test_commit_ends_the_options_with_database(bank):
+def test_commit_ends_the_handlers_options_with_database(bank):
     consumer = Consumer("bank", topics=["bank"], database=sessionmaker(bank.engine()))
     assert run(bank, consumer, commit_as_tenant) == ["applied"]
     assert notes(bank) == (["first"], ["second"])
+
+
+def with_tenant(database):
+    """Return a consumer whose wrapper selects the tenant for the first event only."""
+    consumer = Consumer("bank", topics=["bank"], database=database)
+
+    @consumer.around
+    def select_tenant(event, session):
+        session.connection(execution_options=TENANT if event.payload == 0 else None)
+        yield
+
+    return consumer
+
+
+@pytest.mark.parametrize("ending", ["commit", "rollback", "close"])
+def test_wrappers_options_last_with_database(bank, ending):
+    def handle(event, session):
+        getattr(session, ending)()
+        write(session, "first")
+        session.commit()
+        return Execute(insert(Note), {"body": "second"})
+
+    assert run(bank, with_tenant(sessionmaker(bank.engine())), handle, handle) == ["applied"] * 2
+    assert notes(bank) == (["first", "second"], ["first", "second"])
+
+
+def test_wrappers_options_reach_an_async_session(async_app, bank):
+    async def handle(event, session):
+        await session.commit()
+        session.add(Note(body=str(event.payload)))
+
+    assert run(bank, with_tenant(async_app.database), handle, handle) == ["applied"] * 2
+    assert notes(bank) == (["0"], ["1"])
+
+
+def test_wrappers_options_reach_every_connection_of_the_transaction(app, bank):
+    def handle(event):
+        with app.Session.begin() as session:
+            write(session, "session")
+        with app.engine.begin() as connection:
+            write(connection, "engine")
+        with Session(app.engine.execution_options(logging_token="copy")) as session, session.begin():
+            write(session, "copy")
+        with separate_transaction(), app.Session.begin() as session:
+            write(session, "separate")
+
+    assert run(bank, with_tenant(app.database), app.adapted(handle)) == ["applied"]
+    assert notes(bank) == (["session", "engine", "copy"], ["separate"])
+
+
+@pytest.mark.parametrize("kind", ["scoped", "flask"])
+def test_wrappers_options_outlast_a_scoped_session(bank, kind):
+    if kind == "scoped":
+        database = scoped = scoped_session(sessionmaker(bank.engine()))
+    else:
+        web = flask.Flask("shop")
+        web.config["SQLALCHEMY_DATABASE_URI"] = bank.engine().url
+        database = SQLAlchemy(web)
+        scoped = database.session
+        with web.app_context():
+            bank.callback(database.engine.dispose)
+
+    def handle(event):
+        for body in "first", "second":
+            scoped.commit()
+            write(scoped, body)
+            scoped.commit()
+            scoped.remove()
+
+    assert run(bank, with_tenant(database), handle, following) == ["applied"] * 2
+    assert notes(bank) == (["first", "second"], ["following"])
+
+
+def test_wrappers_options_replace_only_defaults(bank):
+    engine = bank.engine().execution_options(**PUBLIC)
+
+    def handle(event, session):
+        session.commit()
+        session.connection(execution_options=PUBLIC)
+        write(session, "chosen")
+        session.commit()
+        with Session(engine.execution_options(schema_translate_map=None)) as other, other.begin():
+            write(other, "other engine")
+        write(session, "default")
+
+    assert run(bank, with_tenant(engine), handle) == ["applied"]
+    assert notes(bank) == (["default"], ["chosen", "other engine"])
+
+
+@pytest.mark.skipif(not hasattr(Session(), "execution_options"), reason="needs SQLAlchemy 2.1")
+def test_wrappers_options_replace_those_of_the_sessionmaker(bank):
+    def handle(event, session):
+        session.commit()
+        session.add(Note(body=str(event.payload)))  # `execute` prefers the Session's options to the Connection's
+
+    consumer = with_tenant(sessionmaker(bank.engine(), execution_options=PUBLIC))
+    assert run(bank, consumer, handle, handle) == ["applied"] * 2
+    assert notes(bank) == (["0"], ["1"])
+
+
+def test_wrappers_options_reach_a_thread_without_the_context(bank):
+    def handle(event, session):
+        session.commit()
+        with ThreadPoolExecutor(1) as pool:
+            pool.submit(write, session, "thread").result()
+
+    assert run(bank, with_tenant(bank.engine()), handle) == ["applied"]
+    assert notes(bank) == (["thread"], [])
+
+
+def test_wrappers_options_end_with_a_failed_attempt(bank):
+    assert run(bank, with_tenant(bank.engine()), lambda event: 1 / 0, following) == ["retry", "applied"]
+    assert notes(bank) == ([], ["following"])
+
+
+def test_handlers_options_end_at_its_commit_despite_a_wrapper(bank):
+    def handle(event, session):
+        session.connection().execution_options(**PUBLIC)
+        write(session, "first")
+        session.commit()
+        write(session, "second")
+
+    assert run(bank, with_tenant(bank.engine()), handle) == ["applied"]
+    assert notes(bank) == (["second"], ["first"])
+
+
+def test_wrappers_options_do_not_stay_on_a_tests_connection(bank):
+    events = [Event(topic="bank", type="e", key="k", payload=number) for number in range(2)]
+    with bank.engine().begin() as connection:
+        consumer = with_tenant(sessionmaker(connection))
+        consumer.on("e")(lambda event, session: write(session, str(event.payload)))
+        Rehearsal(consumer).deliver(*events, shuffled=False)
+    assert notes(bank) == (["0"], ["1"])
