@@ -15,7 +15,7 @@ from contextlib import contextmanager
 from functools import partial
 from typing import Any
 
-from sqlalchemy import Connection, Engine, NullPool, Pool, PoolProxiedConnection, QueuePool, exc
+from sqlalchemy import AsyncAdaptedQueuePool, Connection, Engine, NullPool, Pool, PoolProxiedConnection, QueuePool, exc
 from sqlalchemy.orm import Session
 
 from outbox.posix import register_at_fork
@@ -91,15 +91,17 @@ def _commit_on(engine: Engine, commit: Callable[[Connection], None]) -> None:
 
 @contextmanager
 def _checked_out(pool: Pool) -> Iterator[PoolProxiedConnection]:
-    if pooled := _free_connection(pool):
+    if pooled := free_connection(pool):
         yield pooled
         return
     with _turns:  # a turn's holder never waits for the pool
-        yield _free_connection(pool) or _extra_connection(pool)
+        yield free_connection(pool) or _extra_connection(pool)
 
 
-def _free_connection(pool: Pool) -> PoolProxiedConnection | None:
-    if type(pool) is not QueuePool:  # another class may wait in its own way, or return the caller's connection
+def free_connection(pool: Pool) -> PoolProxiedConnection | None:
+    """Return a connection if the pool can give one without waiting."""
+    # Another class may wait in its own way, or return the caller's connection.
+    if type(pool) not in (QueuePool, AsyncAdaptedQueuePool):
         return None
     try:
         return Pool.connect(_NoWaitView(pool))  # type: ignore[arg-type]  # a view of the pool

@@ -8,5 +8,6 @@
 * `async_drivers`: the driver's connection under an async engine.
 * `flask_extension`: Flask-SQLAlchemy's ``db``.
 * `django_alias`: an entry of Django's ``DATABASES``. `django_locks` ends a task that waits for its own lock.
+* `sqlalchemy_spares`, `django_spares`: the connections of `separate_transaction` when the pool is full.
 * `other_engines`, `other_aliases`: the connections of either library that are not the event's.
 """

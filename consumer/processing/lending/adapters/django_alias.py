@@ -27,7 +27,7 @@ from consumer.processing.aio.event_loop import is_on_loop
 from consumer.processing.django_support.atomic import OuterBlocks, is_atomic_wrapped, replaced_attributes
 from consumer.processing.django_support.requests import RequestCycle, closes_after_request, run_with_connections
 from consumer.processing.django_support.thread import serve_async_orm
-from consumer.processing.lending.adapters import django_locks
+from consumer.processing.lending.adapters import django_locks, django_spares
 from consumer.processing.lending.connection import LentConnection
 from consumer.processing.lending.cursor import LentCursor
 from consumer.processing.lending.database import Database, Scope
@@ -340,6 +340,7 @@ def _other_connection(alias: str, outer: OuterBlocks | None) -> Iterator[None]:
     other = connections.create_connection(alias)
     if other.vendor == "postgresql":
         vars(other).update(_extension_state(joined))
+        django_spares.use_spare_if_full(other)
         other.rollback()  # see `_reset_extension`
         other.execute_wrappers[:] = [*joined.execute_wrappers, limit_lock_wait]
     connections[alias] = other

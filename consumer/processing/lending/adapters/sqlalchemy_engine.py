@@ -13,7 +13,7 @@ from sqlalchemy.orm import Session
 
 from consumer.handlers import Registered
 from consumer.processing.lending.adapters.sqlalchemy_pool import Checkouts, DivertedPool
-from consumer.processing.lending.adapters.sqlalchemy_scope import EngineScope, lend_view
+from consumer.processing.lending.adapters.sqlalchemy_scope import EngineScope, lend
 from consumer.processing.lending.adapters.sqlalchemy_sessions import refuse_uncommitted
 from consumer.processing.lending.database import Database, Scope
 from consumer.processing.lending.drivers import DRIVERS, Driver
@@ -48,8 +48,10 @@ class EngineDatabase(Database):
         self._driver_class = driver
         #: What `lend` needs to know about each checked-out driver.
         self._checked_out: dict[Driver, tuple[Any, bool]] = {}
-        if self.lends_to_engine and DivertedPool.of(self.engine.pool) is None:
-            DivertedPool(self.engine.pool, lend_view, needs_loop_pool=self.is_async and driver.is_postgresql)
+        if DivertedPool.of(self.engine.pool) is None:
+            needs_loop_pool = self.is_async and driver.is_postgresql and not self.is_own
+            DivertedPool(self.engine.pool, lend, needs_loop_pool=needs_loop_pool)
+        if self.lends_to_engine and getattr(dialect.do_ping, "func", None) is not _ping:
             vars(dialect)["do_ping"] = partial(_ping, driver, dialect.do_ping)
 
     @property

@@ -6,11 +6,12 @@ import asyncio
 from collections.abc import Callable
 from typing import Any
 
-from sqlalchemy import Pool, PoolResetState
+from sqlalchemy import Pool, PoolResetState, QueuePool
 
 from consumer.processing.aio.event_loop import is_on_own_loop
 from consumer.processing.failures.errors import sqlstate
 from consumer.processing.lending.adapters.async_drivers import driver_connection
+from consumer.processing.lending.adapters.sqlalchemy_spares import Spares
 from consumer.processing.lending.connection import LentConnection
 from consumer.processing.lending.greenlets import in_greenlet
 from consumer.processing.lending.leftovers import STILL_IN_USE
@@ -26,11 +27,14 @@ class DivertedPool:
     """Replaces methods of one pool, and of the pools that ``engine.dispose()`` creates from it.
 
     Args:
-        lend: Returns a view if the calling code runs in a handler that uses the given pool.
+        lend: If the calling code runs in a handler that uses the given pool, returns a view or, in
+            `separate_transaction`, the handler's spare connections.
         needs_loop_pool: Connections belong to one event loop, so the consumer's own loop gets a copy of the pool.
     """
 
-    def __init__(self, pool: Pool, lend: Callable[[Pool], PooledView | None], *, needs_loop_pool: bool) -> None:
+    def __init__(
+        self, pool: Pool, lend: Callable[[Pool], PooledView | Spares | None], *, needs_loop_pool: bool
+    ) -> None:
         self._pool = pool
         self._lend = lend
         self._connect = pool.connect
@@ -44,12 +48,16 @@ class DivertedPool:
         return getattr(vars(pool).get("connect"), "__self__", None)
 
     def connect(self) -> Any:
-        if view := self._lend(self._pool):
-            return view
-        if not (self._needs_loop_pool and is_on_own_loop()):
-            return self._connect()
-        self._loop_pool = self._loop_pool or self._recreate()  # at first use, to copy listeners that were added late
-        return self._loop_pool.connect()
+        lent = self._lend(self._pool)
+        if isinstance(lent, PooledView):
+            return lent
+        pool = self._pool
+        if self._needs_loop_pool and is_on_own_loop():
+            # It is created at first use, to copy listeners that were added late.
+            pool = self._loop_pool = self._loop_pool or self._recreate()
+        if lent and isinstance(pool, QueuePool):  # other pools never wait
+            return lent.connect(pool)
+        return self._connect() if pool is self._pool else pool.connect()
 
     def recreate(self) -> Pool:
         pool = self._recreate()

@@ -16,6 +16,7 @@ from consumer.processing.lending.adapters import other_engines
 from consumer.processing.lending.adapters.sqlalchemy_options import EventOptions
 from consumer.processing.lending.adapters.sqlalchemy_pool import Checkouts, PooledView
 from consumer.processing.lending.adapters.sqlalchemy_sessions import TrackedSession, has_unflushed_work
+from consumer.processing.lending.adapters.sqlalchemy_spares import Spares
 from consumer.processing.lending.adapters.sqlalchemy_text import driver_sql
 from consumer.processing.lending.database import Scope, current_scope
 from consumer.processing.lending.loan import Hook, Loan, is_separate
@@ -53,6 +54,7 @@ class EngineScope(Scope):
         self.checkouts = checkouts
         self.session = None
         self.options: EventOptions | None = None  # if the consumer has a wrapper, or no ``database``
+        self.spares: Spares | None = None  # from the first `separate_transaction`
         self.needs_closing = False
         self.sessions: dict[Session, TrackedSession] = {}
         self.unflushed: set[Session] = set()  # when the handler returned; a teardown function may still commit them
@@ -142,6 +144,7 @@ class EngineScope(Scope):
 
     @contextmanager
     def separate(self) -> Iterator[None]:
+        self.spares = self.spares or Spares(self.loan.driver)
         scoped = self.owner.scoped
         with self.owner.own_scoped_session(close=False):
             yield
@@ -221,9 +224,13 @@ def _connect_with_options(engine: Engine) -> Connection:
     return connection
 
 
-def lend_view(pool: Pool) -> PooledView | None:
-    scope = _engine_borrower(pool)
-    return scope.checkouts.check_out() if scope else None
+def lend(pool: Pool) -> PooledView | Spares | None:
+    """Return what replaces a checkout from `pool` for the calling code, if anything does."""
+    if scope := _engine_borrower(pool):
+        return scope.checkouts.check_out()
+    if is_separate.get() and (scope := engine_scope()) and scope.uses(pool):
+        return scope.spares
+    return None
 
 
 separate_commit.lenders.append(_engine_borrower)

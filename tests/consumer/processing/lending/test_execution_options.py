@@ -5,7 +5,7 @@ from concurrent.futures import ThreadPoolExecutor
 import flask
 import pytest
 from flask_sqlalchemy import SQLAlchemy
-from sqlalchemy import insert
+from sqlalchemy import insert, make_url
 from sqlalchemy.orm import Session, scoped_session, sessionmaker
 
 from consumer import Consumer, Execute, separate_transaction
@@ -218,7 +218,7 @@ def test_wrappers_options_outlast_a_scoped_session(bank, kind):
         database = scoped = scoped_session(sessionmaker(bank.engine()))
     else:
         web = flask.Flask("shop")
-        web.config["SQLALCHEMY_DATABASE_URI"] = bank.engine().url
+        web.config["SQLALCHEMY_DATABASE_URI"] = make_url(bank.url).set(drivername="postgresql+psycopg")
         database = SQLAlchemy(web)
         scoped = database.session
         with web.app_context():
