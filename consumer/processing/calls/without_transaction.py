@@ -36,6 +36,7 @@ def call_without_transaction(handler: Registered, event: Envelope, overdue: Call
             return _result(timeouts.within(handler.timeout_seconds, work, None, overdue))
 
     with Contained():
+        django_requests.reset_queries()
         request = django_requests.RequestCycle() if django_requests.is_configured() else nullcontext()
         with request:
             return own_context().run(call)

@@ -29,6 +29,26 @@ def create_caches() -> None:
             caches[alias]
 
 
+def reset_queries(*, is_on_loop: bool = False) -> None:
+    """Empty the query logs that ``DEBUG`` fills, as the start of a request does.
+
+    Args:
+        is_on_loop: The call shares the thread of Django's async ORM with others, and that thread has the connections.
+    """
+    if not (is_configured() and sys.modules["django.conf"].settings.DEBUG):
+        return
+    if is_on_loop:
+        from asgiref.sync import SyncToAsync
+
+        SyncToAsync.single_thread_executor.submit(reset_queries)  # it precedes the call's queries
+        return
+    from django.db import connections
+
+    for connection in connections.all(initialized_only=True):
+        if not connection.force_debug_cursor:  # a test is counting its queries
+            connection.queries_log.clear()
+
+
 def closes_after_request(connection: Any) -> bool:
     """Whether Django closes a connection after each request, or returns it to its pool."""
     return bool(connection.settings_dict["CONN_MAX_AGE"] == 0)

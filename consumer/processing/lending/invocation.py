@@ -23,6 +23,7 @@ from consumer.processing.calls.wrapper import (
     result_of,
 )
 from consumer.processing.containment import timeouts
+from consumer.processing.django_support import requests as django_requests
 from consumer.processing.failures import errors
 from consumer.processing.lending.connection import HandlerConnection, LentConnection
 from consumer.processing.lending.database import Database, current_scope
@@ -71,6 +72,7 @@ class HandlerInvocation:
         self._overdue = overdue
         self._attempt.event_type = events[0].type
         driver = self.loan.driver
+        django_requests.reset_queries(is_on_loop=driver.is_async)
         in_own_context = driver.call if driver.is_async else own_context().run  # a task has its own context
         try:
             if is_job:

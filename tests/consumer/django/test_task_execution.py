@@ -586,3 +586,20 @@ def test_task_has_the_context_of_its_call(project, transaction):
         show(finished(inside).return_value, finished(whose.enqueue()).return_value)
     """
     assert project.shell(program) == [["acme", None]]
+
+
+@either_mode
+@pytest.mark.any_django
+def test_debug_keeps_no_query_of_an_earlier_task(project, transaction):
+    tasks = """
+        from django.db import connection
+
+        @task
+        def count():
+            write("marker")
+            return sum("marker" in each["sql"] for each in connection.queries)
+    """
+    project.configure("DEBUG = True")
+    _start(project, tasks, TRANSACTION=transaction)
+    calls = "from shop.work import *\nshow(*(finished(count.enqueue()).return_value for _ in range(3)))"
+    assert project.shell(calls) == [[1, 1, 1]]
