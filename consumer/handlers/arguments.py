@@ -27,15 +27,17 @@ from pydantic_core import SchemaError
 from consumer.handlers.signatures import resolve_annotation, signature_of
 from consumer.handlers.tags import MIN_TAG_BYTES, TEXT_TYPES, Tagger, untag
 from consumer.handlers.time_zones import may_have_zones, restore_zones, zone_entries
+from consumer.handlers.unknown_fields import unknown_field
 from outbox.envelope import Job, decode_json
 from outbox.envelope.comparison import check_equal
 from outbox.envelope.events import payload_size, with_payload
 from outbox.envelope.lower_bound import is_oversized
-from outbox.envelope.payload import encode_payload
+from outbox.envelope.payload import encode_json, encode_payload
 from outbox.envelope.payload_types import Payload, is_pydantic_type, value_converter, value_reader, with_unset_fields
 from outbox.envelope.pydantic_json import LOSSLESS, is_pydantic
 from outbox.envelope.pydantic_reader import PydanticReader
 from outbox.envelope.size import check_size
+from outbox.envelope.type_hints import contains_fields
 from outbox.envelope.unset_fields import MARK, encode_marked
 from outbox.errors import InvalidEvent, PayloadMismatch, SettingsError
 
@@ -147,8 +149,9 @@ class Arguments(Payload):
         Raises:
             InvalidEvent: A value does not match its annotation, or would arrive as a different one.
         """
+        members, tagged = _split(data)
         try:
-            received = with_unset_fields(self._read(data), data)
+            received = self._read_values(members, tagged, data)
             for name, value in received.items():
                 if constraints := self._readers[name].constraints:
                     constraints.convert(value, f"payload.{name}")
@@ -157,6 +160,8 @@ class Arguments(Payload):
         times = []
         for name, value in given.items():
             times += check_equal(value, received[name], f"payload.{name}")
+        if path := self._unknown_field(members, tagged, received):
+            raise InvalidEvent(path, "is written by a serializer, but no field restores it; declare it, or omit it")
         return times
 
     def call(self, function: Callable[..., Any], values: dict[str, Any]) -> Any:
@@ -180,14 +185,20 @@ class Arguments(Payload):
         return True
 
     def _read(self, data: bytes) -> dict[str, Any]:
-        try:
-            members = _MEMBERS.decode(data)
-        except msgspec.DecodeError:
-            raise PayloadMismatch("payload", "must be an object of the task's arguments") from None
-        try:
-            tagged = _NAMES.decode(members.pop(_TAGGED)) if _TAGGED in members else set()
-        except msgspec.DecodeError:
-            raise PayloadMismatch(f"payload.{_TAGGED}", "must be an array of parameter names") from None
+        members, tagged = _split(data)
+        values = self._read_values(members, tagged, data)
+        # A field that a newer producer has added is as unsafe to ignore as an argument.
+        if path := self._unknown_field(members, tagged, values):
+            raise PayloadMismatch(path, "is not a field that the argument's class has")
+        return values
+
+    def _unknown_field(self, members: dict[str, msgspec.Raw], tagged: set[str], values: dict[str, Any]) -> str | None:
+        for name, member in members.items():
+            if path := self._readers[name].unknown_field(values[name], member, is_tagged=name in tagged):
+                return f"payload.{name}{path}"[:200]
+        return None
+
+    def _read_values(self, members: dict[str, msgspec.Raw], tagged: set[str], data: bytes) -> dict[str, Any]:
         # Ignoring an argument that a newer producer has added could do the wrong thing silently.
         if unknown := members.keys() - self._readers.keys():
             raise PayloadMismatch(f"payload.{min(unknown)}"[:200], "is not a parameter that a job can pass")
@@ -202,6 +213,7 @@ class Arguments(Payload):
                 raise PayloadMismatch(error.field.replace("payload", f"payload.{name}", 1), error.rule) from None
         if entries := tagged - members.keys():
             restore_zones(values, entries)
+        with_unset_fields(values, data)
         return values
 
 
@@ -230,6 +242,7 @@ class _Reader:
             self._choose_decoders(function, parameter.name, kind)
         except Exception as error:
             raise SettingsError(f"cannot receive {parameter.name} from a job: {error}; pass an ID instead") from error
+        self._has_fields = contains_fields(kind)
 
     def _choose_decoders(self, function: Callable[..., object], name: str, kind: Any) -> None:
         is_for_decorator = _decorator_takes(function, name)
@@ -256,6 +269,35 @@ class _Reader:
             return type(sent)(value) if self._takes_sets and isinstance(sent, set | frozenset) else value
         except TypeError:
             raise PayloadMismatch("payload", "has keys or set members that its annotation cannot restore") from None
+
+    def unknown_field(self, value: Any, member: msgspec.Raw, *, is_tagged: bool) -> str | None:
+        """Return the path of a field of `member` that was dropped when it was decoded as `value`."""
+        if not self._has_fields:
+            return None
+        if is_tagged:
+            return unknown_field(value, untag(decode_json(bytes(member)), "payload"), _as_untagged)
+        return unknown_field(value, LOSSLESS.decode(member), _as_plain)
+
+
+def _split(data: bytes) -> tuple[dict[str, msgspec.Raw], set[str]]:
+    """Return a payload's arguments, and the entries of ``$tagged``."""
+    try:
+        members = _MEMBERS.decode(data)
+    except msgspec.DecodeError:
+        raise PayloadMismatch("payload", "must be an object of the task's arguments") from None
+    try:
+        tagged = _NAMES.decode(members.pop(_TAGGED)) if _TAGGED in members else set()
+    except msgspec.DecodeError:
+        raise PayloadMismatch(f"payload.{_TAGGED}", "must be an array of parameter names") from None
+    return members, tagged
+
+
+def _as_plain(value: Any) -> Any:
+    return decode_json(encode_json(value, allow_naive=True, is_typed=True))
+
+
+def _as_untagged(value: Any) -> Any:
+    return untag(Tagger(set()).tag(value, "payload"), "payload")
 
 
 def _takes_keywords(function: Callable[..., object], parameters: Iterable[inspect.Parameter]) -> bool:

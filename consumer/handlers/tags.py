@@ -92,7 +92,8 @@ class Tagger:
             items = [self.tag(item, f"{path}[{index}]", depth + 1) for index, item in enumerate(value)]
             return next(({name: items} for name, kind in _COLLECTIONS.items() if isinstance(value, kind)), items)
         if dataclasses.is_dataclass(type(value)) and not is_pydantic(type(value)):
-            value = {field.name: getattr(value, field.name) for field in dataclasses.fields(value)}
+            fields = {field.name: getattr(value, field.name) for field in dataclasses.fields(value)}
+            value = {name: item for name, item in fields.items() if item is not msgspec.UNSET}
         if isinstance(value, Mapping):
             return self._convert_mapping(value, path, depth)
         plain = to_json(value, path, allow_naive=True)

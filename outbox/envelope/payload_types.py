@@ -70,7 +70,7 @@ class Payload:
         if not is_json(content_type):
             raise PayloadMismatch("payload", f"is {content_type}, but the handler expects JSON")
         try:
-            return with_unset_fields(self._read(data), data)
+            return self._read(data)
         except PayloadMismatch:
             raise
         except Exception as error:  # a custom validator, whose message may quote the value
@@ -81,7 +81,7 @@ class Payload:
         return [("bytes" if self.kind is bytes else "payload", self.kind)]
 
     def _read(self, data: bytes) -> Any:
-        return self._reader(data)
+        return with_unset_fields(self._reader(data), data)
 
 
 def decoder_of(kind: Any) -> Payload | None:

@@ -35,6 +35,12 @@ def contains_pydantic(kind: Any) -> bool:
     return any(is_pydantic(_origin(part)) for part in _nested(kind, lambda _: True))
 
 
+def contains_fields(kind: Any) -> bool:
+    """Return whether a record or a TypedDict occurs in a type, at any depth."""
+    classes = [cls for cls in map(_origin, _nested(kind, lambda _: True)) if isinstance(cls, type)]
+    return any(is_record(cls) or hasattr(cls, "__required_keys__") for cls in classes)
+
+
 def contains_union_of_objects(kind: Any) -> bool:
     """Return whether a type has a union of which several members are JSON objects, at any depth."""
     for part in _nested(kind, lambda _: True):

@@ -33,7 +33,7 @@ def encode_marked(value: Any, plain: Any) -> bytes:
     unset = []
     for model, node in _models(value, plain, zip):
         fields_set = set_fields(model)
-        for name, keys in _field_keys(model.__class__):
+        for name, keys in field_keys(model.__class__):
             if name not in fields_set and (key := _find(keys, node)) is not None:
                 unset.append((node, key))
     for node, key in reversed(unset):  # a value is encoded after the marks within it
@@ -100,7 +100,7 @@ def _members(value: Any, node: Any, pair_set: _SetPairer) -> Iterator[tuple[Any,
     else:
         if is_model(value.__class__) and value.model_extra and type(node) is dict:
             yield from ((member, node.get(name)) for name, member in value.model_extra.items())
-        yield from _by_key([(field_value(value, name), keys) for name, keys in _field_keys(value.__class__)], node)
+        yield from _by_key([(field_value(value, name), keys) for name, keys in field_keys(value.__class__)], node)
 
 
 def _by_key(members: list[tuple[Any, tuple[Any, ...]]], node: Any) -> Iterator[tuple[Any, Any]]:
@@ -132,11 +132,11 @@ def _find(keys: tuple[Any, ...], node: _Object) -> str | None:
 
 def _keys_with_extras(model: Any) -> list[tuple[str, tuple[Any, ...]]]:
     """A field of the producer's class may be an extra of the consumer's."""
-    return _field_keys(model.__class__) + [(name, (name,)) for name in model.model_extra or ()]
+    return field_keys(model.__class__) + [(name, (name,)) for name in model.model_extra or ()]
 
 
 @functools.lru_cache(maxsize=512)
-def _field_keys(kind: Any) -> list[tuple[str, tuple[Any, ...]]]:
+def field_keys(kind: Any) -> list[tuple[str, tuple[Any, ...]]]:
     """Return the name of each field of a class, and the keys that it may have in JSON, in order of precedence."""
     if is_pydantic(kind):
         return [(name, _aliases(name, field)) for name, field in kind.__pydantic_fields__.items()]

@@ -231,6 +231,7 @@ def test_datetime_that_the_worker_makes_naive_gets_no_zone():
 
     class Stored(pydantic.BaseModel):
         at: Annotated[datetime, pydantic.AfterValidator(lambda at: at.astimezone(UTC).replace(tzinfo=None))]
+        room: Any
 
     data = job_of(taking(Visit), Visit(MONDAY)).data
     assert run(taking(Stored), data).at == datetime(2031, 3, 24, 8)
