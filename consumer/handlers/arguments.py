@@ -15,6 +15,7 @@ import typing
 from collections.abc import Callable, Collection, Iterable, Mapping
 from contextlib import suppress
 from datetime import date, datetime, time
+from functools import partial
 from types import UnionType
 from typing import Any
 
@@ -38,6 +39,7 @@ from outbox.envelope.pydantic_json import LOSSLESS, is_pydantic
 from outbox.envelope.pydantic_reader import PydanticReader
 from outbox.envelope.size import check_size
 from outbox.envelope.type_hints import contains_fields
+from outbox.envelope.unset_defaults import accepted_encoding
 from outbox.envelope.unset_fields import MARK, encode_marked
 from outbox.errors import InvalidEvent, PayloadMismatch, SettingsError
 
@@ -136,9 +138,9 @@ class Arguments(Payload):
                     raise
         tagged[_TAGGED] = [*tagged, *zone_entries(given)]
         members = LOSSLESS.decode(msgspec.json.encode({**given, **plain, **tagged}))
-        job = with_payload(Job(payload=None, **fields), {**given, **tagged}, encode_marked(given, members))
-        self.check(given, job.data)
-        return job
+        job = Job(payload=None, **fields)
+        data = accepted_encoding(given, encode_marked(given, members), partial(self.check, given))
+        return with_payload(job, {**given, **tagged}, data)
 
     def check(self, given: Mapping[str, Any], data: bytes) -> list[datetime | time]:
         """Verify that a worker would decode `data`, the encoding of `given`, to equal values.
@@ -157,6 +159,8 @@ class Arguments(Payload):
                     constraints.convert(value, f"payload.{name}")
         except PayloadMismatch as error:
             raise InvalidEvent(error.field, error.rule) from None
+        except Exception as error:  # a validator's own, whose message may quote the value
+            raise InvalidEvent("payload", f"failed validation: {type(error).__name__}") from error
         times = []
         for name, value in given.items():
             times += check_equal(value, received[name], f"payload.{name}")
@@ -179,10 +183,17 @@ class Arguments(Payload):
             return False
         data = bytes(encoded) + MARK  # the member has lost the mark that ends the payload
         try:
-            check_equal(value, with_unset_fields(self._readers[name].plain(data), data), name)
-        except (KeyError, InvalidEvent, PayloadMismatch):
+            accepted_encoding(value, data, partial(self._check_plain, name, value))
+        except InvalidEvent:
             return False
         return True
+
+    def _check_plain(self, name: str, value: Any, data: bytes) -> None:
+        try:
+            received = with_unset_fields(self._readers[name].plain(data), data)
+        except Exception:  # `check` reports the cause
+            raise InvalidEvent(name, "cannot be read as plain JSON") from None
+        check_equal(value, received, name)
 
     def _read(self, data: bytes) -> dict[str, Any]:
         members, tagged = _split(data)

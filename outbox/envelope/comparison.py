@@ -6,6 +6,7 @@ fields. An error names paths and classes, never values.
 
 from __future__ import annotations
 
+import copy
 import dataclasses
 import enum
 import functools
@@ -20,7 +21,8 @@ from uuid import UUID
 
 import msgspec
 
-from outbox.envelope.payload import to_json
+from outbox.envelope.payload import encode_json, to_json
+from outbox.envelope.payload_types import value_reader
 from outbox.envelope.pydantic_json import field_value, is_model, is_pydantic, is_root_model, set_fields
 from outbox.envelope.type_hints import contains_any, field_types, is_record
 from outbox.errors import InvalidEvent
@@ -31,12 +33,15 @@ _COMMON_SCALARS: Final = frozenset([str, int, float, bool, type(None), Decimal, 
 _SEQUENCES: Final = (list, tuple, deque)
 _SETS: Final = (set, frozenset)
 _TIMES: Final = (datetime, time)
+_reader = functools.lru_cache(maxsize=512)(value_reader)
 
 
 def check_equal(
     given: Any, received: Any, path: str, *, is_event: bool = False, is_untyped: bool = False
 ) -> list[datetime | time]:
     """Verify that a value arrives as it was sent. A tuple may arrive as a list, and a datetime in another zone.
+
+    A list may arrive in another order if a pydantic validator passes it through a set.
 
     Args:
         is_event: Compare the parts of type ``Any`` as JSON, and accept a model's JSON in place of the model. A task
@@ -90,6 +95,8 @@ class _Comparison:
     is_event: bool
     is_in_model: bool = False  #: pydantic has written the value
     times: list[datetime | time] = dataclasses.field(default_factory=list)
+    #: The given lists, within the outermost pydantic object, that have arrived in another order.
+    reordered: list[Any] = dataclasses.field(default_factory=list)
 
     def compare(self, given: Any, received: Any, is_untyped: bool) -> None:
         kind = received.__class__
@@ -127,7 +134,13 @@ class _Comparison:
         if len(given) != len(received):
             raise _changed(given, received)
         pairs = enumerate(zip(given, received, strict=True))
-        self._compare_members(((index, item, other, is_untyped) for index, (item, other) in pairs), "[{}]")
+        try:
+            self._compare_members(((index, item, other, is_untyped) for index, (item, other) in pairs), "[{}]")
+        except _Difference:
+            if not (self.is_in_model and _is_same_set(given, received)):
+                raise
+            self._compare_set(set(given), set(received), is_untyped)
+            self.reordered.append(given)
 
     def _compare_mapping(self, given: Mapping[Any, Any], received: Mapping[Any, Any], is_untyped: bool) -> None:
         if self.is_in_model and not self.is_event:
@@ -161,9 +174,29 @@ class _Comparison:
 
     def _compare_record(self, given: Any, received: Any, fields: list[_Field]) -> None:
         kind = received.__class__
+        if self.is_in_model or not is_pydantic(kind):
+            self._compare_fields(given, received, fields)
+            return
+        comparison = _Comparison(self.is_event, is_in_model=True, times=self.times)
+        comparison._compare_fields(given, received, fields)
+        if comparison.reordered and self._keeps_duplicates(given, kind, comparison.reordered):
+            raise _Difference("has a list that would arrive in another order; make its validator keep the order")
+
+    def _keeps_duplicates(self, given: Any, kind: Any, lists: list[Any]) -> bool:
+        """Return whether a repeated item survives validation. If it does, no set has reordered these lists."""
+        longer = {id(items): type(items)([*items, items[0]]) for items in lists}
+        try:
+            repeated = copy.deepcopy(given, longer)  # the memo replaces those lists
+            results = [_reader(kind)(encode_json(each, allow_naive=True, is_typed=True)) for each in (given, repeated)]
+        except Exception:  # a validator may refuse the longer list
+            return False
+        return not _Comparison(self.is_event, is_in_model=True)._matches(results[0], results[1], is_untyped=False)
+
+    def _compare_fields(self, given: Any, received: Any, fields: list[_Field]) -> None:
+        kind = received.__class__
         if self.is_event and is_model(kind) and isinstance(given, Mapping):
             written = received.model_dump(mode="json", by_alias=True, exclude_unset=True)
-            _compare_dump(given, written, received, "")
+            _compare_dump(given, written, received, "", self.reordered)
             return
         if type(given) is not kind and _generic_class(given) is not _generic_class(received):
             raise _changed(given, received)
@@ -172,18 +205,15 @@ class _Comparison:
             value = field_value(given, name)
             if is_excluded is None or not is_excluded(value):
                 members.append((name, value, field_value(received, name), is_untyped))
-        comparison = self
-        if not self.is_in_model and is_pydantic(kind):
-            comparison = _Comparison(self.is_event, is_in_model=True, times=self.times)
         try:
-            comparison._compare_members(members, ".{}")
+            self._compare_members(members, ".{}")
         except _Difference as difference:
             if is_model(kind) and difference.path[1:] in kind.__pydantic_fields__.keys() - set_fields(given):
                 difference.rule += ". The value is a default, which pydantic converts only with validate_default=True"
             raise
         if is_model(kind):
             if given.model_extra or received.model_extra:
-                comparison.compare(given.model_extra or {}, received.model_extra or {}, is_untyped=True)
+                self.compare(given.model_extra or {}, received.model_extra or {}, is_untyped=True)
             _compare_unset(given, received, fields)
 
     def _compare_as_json(self, given: Any, received: Any) -> None:
@@ -214,12 +244,13 @@ def _compare_unset(given: Any, received: Any, fields: list[_Field]) -> None:
             raise _Difference(rule, f".{field.name}")
 
 
-def _compare_dump(given: Any, written: Any, received: Any, path: str) -> None:
+def _compare_dump(given: Any, written: Any, received: Any, path: str, reordered: list[Any]) -> None:
     """Compare a dictionary that stands for a model, or a part of it, with the JSON of the fields that it has set.
 
     Args:
         written: That JSON.
         received: The decoded value of this part, or None if a serializer has moved it.
+        reordered: Collects the lists that have arrived in another order.
     """
     if given == written:
         return
@@ -230,15 +261,26 @@ def _compare_dump(given: Any, written: Any, received: Any, path: str) -> None:
         for key, item in given.items():
             if key not in written:
                 raise _undeclared(key, path)
-            _compare_dump(item, written[key], members.get(key), f"{path}.{key}")
+            _compare_dump(item, written[key], members.get(key), f"{path}.{key}", reordered)
     elif isinstance(given, list) and isinstance(written, list) and len(given) == len(written):
         if isinstance(received, _SETS) and sorted(map(repr, given)) == sorted(map(repr, written)):
             return
+        if _is_same_set(given, written):
+            reordered.append(given)
+            return
         members = dict(enumerate(received)) if isinstance(received, _SEQUENCES) else {}
         for index, item in enumerate(given):
-            _compare_dump(item, written[index], members.get(index), f"{path}[{index}]")
+            _compare_dump(item, written[index], members.get(index), f"{path}[{index}]", reordered)
     else:  # the dictionary may have a Python value, such as a datetime
         _Comparison(is_event=True)._compare_members([(path, given, received, False)], "{}")
+
+
+def _is_same_set(given: Any, received: Any) -> bool:
+    """Return whether two sequences of one length have the same items, each of them once."""
+    try:
+        return len(set(given)) == len(given) and set(given) == set(received)
+    except TypeError:  # no set could hold them
+        return False
 
 
 def _members_by_key(value: Any, written: dict[str, Any]) -> dict[Any, Any]:

@@ -8,6 +8,7 @@ import sys
 import uuid
 from collections.abc import Mapping
 from datetime import datetime, timedelta
+from functools import partial
 from typing import Any, Generic, Protocol, TypedDict, Unpack, overload
 
 from outbox.envelope.comparison import check_equal
@@ -16,6 +17,7 @@ from outbox.envelope.lower_bound import refuse_unrecordable
 from outbox.envelope.payload import BYTES_TYPES, decode_json, encode_payload
 from outbox.envelope.payload_types import decoder_of
 from outbox.envelope.type_hints import contains_any
+from outbox.envelope.unset_defaults import accepted_encoding
 from outbox.envelope.validation import JSON, check_text, check_topic, is_queue
 from outbox.errors import InvalidEvent, PayloadMismatch, SettingsError
 
@@ -125,21 +127,22 @@ class EventType(Generic[T]):
             content_type=content_type,
             run_at=run_at,
         )
-        if is_typed:
-            with_payload(event, payload, encode_payload(payload, is_typed=True))
-        self._check_payload(event)
-        return event
+        check = partial(self._check_payload, payload, event.content_type or JSON)
+        if not is_typed:
+            check(event.data)
+            return event
+        data = accepted_encoding(payload, encode_payload(payload, is_typed=True), check)
+        return with_payload(event, payload, data)
 
-    def _check_payload(self, event: Event) -> None:
+    def _check_payload(self, given: Any, content_type: str, data: bytes) -> None:
         if self._decoder is None:
             return
         try:
-            received = self._decoder.decode(event.data, event.content_type or JSON)
+            received = self._decoder.decode(data, content_type)
         except PayloadMismatch as error:
             raise InvalidEvent(error.field, f"{error.rule}; consumers of {self.type} would reject it") from None
-        given = event.payload
         if isinstance(given, BYTES_TYPES):
-            given = event.data if self.payload is bytes else decode_json(event.data)
+            given = data if self.payload is bytes else decode_json(data)
         check_equal(given, received, "payload", is_event=True, is_untyped=self._is_untyped)
 
     def __repr__(self) -> str:

@@ -289,6 +289,16 @@ class _Layout:
         row.model_fields_set.intersection_update(provided)  # assignment has added every field
 
 
+def validate_field(model: Any, name: str, data: bytes) -> Any:
+    """Validate JSON as one field of a model, without the model's other fields and its own validators."""
+    schema = TypeAdapter(model).core_schema
+    node = next(node for node in schema_nodes(schema) if node["type"] == "model" and node["cls"] is model)
+    body = _fields_schema(node)
+    assert body is not None
+    field = core_schema.definitions_schema(body["fields"][name]["schema"], schema.get("definitions", []))
+    return SchemaValidator(field, node.get("config")).validate_json(data)
+
+
 def _mismatch(error: ValidationError, path: str) -> PayloadMismatch:
     """Report only the error's type, because pydantic's messages may quote the value."""
     first, *more = error.errors(include_url=False, include_context=False, include_input=False)

@@ -1,8 +1,9 @@
 """Carry which fields of a pydantic model were not set, because partial updates rely on ``exclude_unset``.
 
-Every field is written. A tab before a member's value marks it as unset, and a tab at the end of the payload tells these
-marks from another producer's indentation. This is a stored format. JSON parsers skip whitespace, so other readers see
-the same value. Unlike a header, the marks have no size limit and cannot be separated from their payload.
+An unset field is written too, except as `unset_defaults` describes. A tab before a member's value marks it as unset,
+and a tab at the end of the payload tells these marks from another producer's indentation. This is a stored format. JSON
+parsers skip whitespace, so other readers see the same value. Unlike a header, the marks have no size limit and cannot
+be separated from their payload.
 """
 
 from __future__ import annotations
@@ -28,14 +29,24 @@ _Object = dict[str, Any]
 _SetPairer = Callable[[Any, list[Any]], Iterator[tuple[Any, Any]]]
 
 
-def encode_marked(value: Any, plain: Any) -> bytes:
-    """Encode `plain`, the JSON form of `value`, with marks. `plain` is modified."""
+def encode_marked(value: Any, plain: Any, is_omitted: Callable[[Any, str, Any], bool] | None = None) -> bytes:
+    """Encode `plain`, the JSON form of `value`, with marks. `plain` is modified.
+
+    Args:
+        is_omitted: Takes a model, an unset field's name and its JSON value. Returns whether to leave the field out.
+    """
     unset = []
+    omitted = []
     for model, node in _models(value, plain, zip):
         fields_set = set_fields(model)
         for name, keys in field_keys(model.__class__):
             if name not in fields_set and (key := _find(keys, node)) is not None:
-                unset.append((node, key))
+                if is_omitted and is_omitted(model, name, node[key]):
+                    omitted.append((node, key))
+                else:
+                    unset.append((node, key))
+    for node, key in omitted:
+        del node[key]
     for node, key in reversed(unset):  # a value is encoded after the marks within it
         node[key] = msgspec.Raw(MARK + msgspec.json.encode(node[key]))
     data = msgspec.json.encode(plain)

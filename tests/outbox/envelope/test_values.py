@@ -197,10 +197,10 @@ def test_excluded_field_and_private_attribute_are_not_compared(send, root):
 @BOTH_WAYS
 def test_error_about_an_unconverted_default_names_its_remedy(send, root):
     class Paint(BaseModel, use_enum_values=True):
-        color: Color = Color.RED
+        color: Color = Field(default_factory=lambda: Color.RED)
 
     class ValidatedPaint(Paint, validate_default=True):
-        color: Color = Color.RED
+        color: Color = Field(default_factory=lambda: Color.RED)
 
     with pytest.raises(InvalidEvent, match="validate_default=True"):
         send(Paint, Paint())
