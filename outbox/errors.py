@@ -50,9 +50,10 @@ class InvalidEvent(_FieldError, ValueError):
 
 
 class InvalidKey(_FieldError, ValueError):
-    """A scope or key passed to `consumer.first_time` failed validation before any SQL ran.
+    """A scope or key passed to `consumer.first_time` is invalid, or another tenant has used the key.
 
-    To do: shorten, sanitize or hash the key before the call.
+    To do: shorten, sanitize or hash the key before the call. If tenants have their own keys, put the tenant in the key.
+    If they share a key, bind ``tenant=None`` around the call.
 
     Attributes:
         field: ``scope`` or ``key``.

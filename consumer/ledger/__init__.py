@@ -4,6 +4,7 @@
 * `insert_settings`, `scripts`: the session settings around its insert, and how any driver sends it.
 * `sqlite_keys`: the keys of `first_time` in tests on SQLite.
 * `versions`, `origins`, `states`: order by version (``entity_versions``).
+* `tenants`: the tenant of a version or of a key of `first_time`.
 * `missing_versions`: the events that wait for an earlier version.
 * `unstated_order`: the events with a version whose handlers state no order.
 * `key_backlog`, `lanes`: `Order.KEY` (``consumer_key_backlog``; ``consumer_workers``, ``consumer_lanes``).
@@ -43,7 +44,7 @@ from consumer.ledger.key_backlog import KEY_BLOCKED, KeyBacklog, OrderingKey
 from consumer.ledger.missing_versions import MissingVersions
 from consumer.ledger.operator.operations import Operations, registered_queues
 from consumer.ledger.operator.selection import FailedMessage, Selection
-from consumer.ledger.processed import ProcessedMessages, insert_key
+from consumer.ledger.processed import ProcessedMessages, find_key_of_other_tenant, insert_key
 from consumer.ledger.retention import LedgerPartitions, Retention, RetentionHolder, RowCleanup
 from consumer.ledger.retries import LeasedRetry, Retries, ScheduledRetry
 from consumer.ledger.statements import TABLES, Connection
@@ -67,6 +68,7 @@ __all__ = [
     "RetentionHolder",
     "ScheduledRetry",
     "Selection",
+    "find_key_of_other_tenant",
     "insert_key",
     "registered_queues",
     "size",

@@ -398,7 +398,7 @@ class ProcessedMessages(ConsumerQueries):
         yield from self._iterate(connection, "processed", statement, {"consumer": self.consumer, "since": since})
 
 
-def insert_key(schema: str | None) -> str:
+def insert_key(schema: str | None, *, with_tenant: bool) -> str:
     """Return the statement for `consumer.first_time`. It yields a row if ``name`` and ``id`` are new.
 
     It runs on any driver connection. A second transaction with the same key waits for the first, subject to its own
@@ -406,13 +406,29 @@ def insert_key(schema: str | None) -> str:
 
     Args:
         schema: None if it is not stated. The statement then uses ``public``, and fails if the search path is ambiguous.
+        with_tenant: Also store the digest ``tenant``.
     """
-    statement = """
-        INSERT INTO {processed_messages} (consumer, event_id) VALUES (%(name)s, %(id)s)
+    row = "(consumer, event_id) VALUES (%(name)s, %(id)s)"
+    if with_tenant:
+        row = "(consumer, event_id, tenant_digest) VALUES (%(name)s, %(id)s, %(tenant)s)"
+    statement = f"""
+        INSERT INTO {{processed_messages}} {row}
         ON CONFLICT (consumer, event_id) DO NOTHING RETURNING event_id
     """
     if schema is None:
         statement = statement.replace("%(name)s", search_path.guarded("%(name)s"))
+    return qualify(schema or "public", statement)
+
+
+def find_key_of_other_tenant(schema: str | None) -> str:
+    """Return a statement that yields a row if a tenant other than ``tenant`` has the key. Uses the primary key.
+
+    It cannot be part of `insert_key`, whose snapshot lacks the row of a transaction that the insert has waited for.
+    """
+    statement = """
+        SELECT 1 FROM {processed_messages}
+        WHERE consumer = %(name)s AND event_id = %(id)s AND tenant_digest <> %(tenant)s
+    """
     return qualify(schema or "public", statement)
 
 

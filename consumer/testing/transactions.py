@@ -144,7 +144,7 @@ class RehearsalTransactions(Transactions):
         self._recorded += [(event_from_row(row), work) for row in rows]
         return True
 
-    def claim(self, session: object, connection: object, key: object) -> None:
+    def claim(self, session: object, connection: object, key: object, tenant: int) -> None:
         return None
 
 

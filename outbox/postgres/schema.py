@@ -42,6 +42,7 @@ LIMIT_IDLE_TIME: Final = "SET LOCAL idle_in_transaction_session_timeout = '5s'"
 #: How long a migration is retried by default.
 WAIT_SECONDS: Final = 60.0
 _NO_TABLE = "42P01", "3F000"  # undefined_table, invalid_schema_name
+_UNDEFINED_COLUMN = "42703"
 _NOT_NULL_VIOLATION = "23502"
 #: Matches the start of a signature or a call. The application's own functions may also start with ``outbox_``.
 _MANAGED_FUNCTIONS = re.compile(
@@ -425,7 +426,7 @@ class MissingTablesTranslator:
         schema: None if it is not stated, so that the statement uses ``public`` and `search_path.guarded`.
 
     Raises:
-        SchemaError: The tables of `branch` do not exist, or are too old for a delayed event.
+        SchemaError: The tables of `branch` do not exist, or are too old for a delayed event or a key's tenant.
         SettingsError: The search path is ambiguous.
     """
 
@@ -444,6 +445,10 @@ class MissingTablesTranslator:
             raise missing_tables_error(self.branch, self.schema or "public") from error
         if sqlstate(error) == search_path.REFUSAL_SQLSTATE and self.schema is None:
             raise search_path.ambiguity_error(self.branch) from error
+        if sqlstate(error) == _UNDEFINED_COLUMN and self.branch == "consumer":
+            schema = self.schema or "public"
+            command = _migrate_command(self.branch, schema)
+            raise SchemaError(f"the consumer tables in schema {schema!r} are too old; run: {command}") from error
         # Before revision 28, created_at has no default there. The cause is omitted because it quotes the row.
         if sqlstate(error) == _NOT_NULL_VIOLATION and violated_table(error) == "outbox_delayed":
             schema = self.schema or "public"

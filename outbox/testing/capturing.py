@@ -103,15 +103,16 @@ class Capture:
         self._track(session, connection, Write(events=tuple(map(with_context, events))))
         return True
 
-    def claim(self, session: Any, connection: Any, key: object) -> bool | None:
+    def claim(self, session: Any, connection: Any, key: object, tenant: int) -> tuple[bool, int] | None:
         if self._is_unsupported(connection):
             return None
         with self._lock:
             self._refresh()
-            if any(write.key == key and write.state != "rolled back" for write in self._writes):
-                return False
-            self._track(session, connection, Write(key=key))
-            return True
+            for write in self._writes:
+                if write.key == key and write.state != "rolled back":
+                    return False, write.tenant
+            self._track(session, connection, Write(key=key, tenant=tenant))
+            return True, tenant
 
     def events(self, state: State) -> list[Event]:
         with self._lock:

@@ -35,6 +35,7 @@ class Write:
 
     events: tuple[Event, ...] = ()
     key: object = None
+    tenant: int = 0  # the digest of the key's tenant
     state: State = "open"
 
 

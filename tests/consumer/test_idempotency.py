@@ -24,7 +24,7 @@ from consumer.ledger import Ledger
 from consumer.operations.reconcile import reconcile
 from consumer.processing.outcomes import Outcome
 from consumer.processing.processor import Processor
-from outbox import Event, NoTransaction, SchemaError, SettingsError, record
+from outbox import Event, NoTransaction, SchemaError, SettingsError, context, record
 from outbox.errors import InvalidKey
 from outbox.postgres import connections, schema
 from tests.support.bouncer import Bouncer
@@ -87,6 +87,42 @@ async def test_savepoint_rollback_releases_the_key(doing: Doing, url: str) -> No
     assert await first(doing)
     await doing.commit()
     assert len(keys(url)) == 1
+
+
+@on_every_kind
+async def test_key_of_another_tenant_is_refused(doing: Doing, url: str) -> None:
+    with context.bind(tenant="acme", userid=1):
+        assert await first(doing)
+    await doing.commit()
+    with context.bind(tenant="acme", userid=2):
+        assert not await first(doing)
+    assert not await first(doing)
+    with context.bind(tenant="globex"):
+        with pytest.raises(InvalidKey, match=r"put the tenant in the key.*tenant=None") as refusal:
+            await first(doing)
+        assert "acme" not in str(refusal.value)
+        assert await first(doing, "globex/evt_1")
+        with context.bind(tenant=None):
+            assert not await first(doing)
+    await doing.commit()
+    assert len(keys(url)) == 2
+
+
+def test_key_without_a_tenant_matches_every_tenant(url: str) -> None:
+    with psycopg.connect(url) as connection:
+        assert first_time(connection, SCOPE, "evt_1")
+        for tenant in "acme", "globex":
+            with context.bind(tenant=tenant):
+                assert not first_time(connection, SCOPE, "evt_1")
+
+
+@pytest.mark.long
+def test_ledger_without_tenants_asks_for_its_migration(new_database_url: Callable[[], str]) -> None:
+    with psycopg.connect(new_database_url()) as connection:
+        connection.execute("ALTER TABLE processed_messages DROP COLUMN tenant_digest")
+        assert first_time(connection, SCOPE, "evt_1")
+        with context.bind(tenant="acme"), pytest.raises(SchemaError, match="consumer migrate"):
+            first_time(connection, SCOPE, "evt_2")
 
 
 BAD_KEYS: list[tuple[Any, str]] = [
@@ -178,6 +214,27 @@ def waiting(url: str) -> bool:
 def pool() -> Iterator[ThreadPoolExecutor]:
     with ThreadPoolExecutor(16) as made:
         yield made
+
+
+def test_tenant_that_waits_for_another_is_refused(url: str, pool: ThreadPoolExecutor) -> None:
+    def second() -> bool:
+        with context.bind(tenant="globex"), psycopg.connect(url) as connection:
+            return first_time(connection, SCOPE, "evt_1")
+
+    with context.bind(tenant="acme"), psycopg.connect(url) as connection:
+        assert first_time(connection, SCOPE, "evt_1")
+        later = pool.submit(second)
+        eventually(lambda: waiting(url), message="the second waits")
+    with pytest.raises(InvalidKey):
+        later.result(30)
+
+
+def test_digests_of_tenants_are_the_same_in_every_version(url: str) -> None:
+    with context.bind(tenant="acme"), psycopg.connect(url) as connection:
+        first_time(connection, SCOPE, "evt_1")
+        assert connection.execute("SELECT to_hex(tenant_digest) FROM processed_messages").fetchall() == [
+            ("822b33ad87c148a0",)
+        ]
 
 
 @pytest.mark.parametrize("end", ["commit", "rollback", "die"])
