@@ -36,6 +36,7 @@ def handler_decorator(
     *,
     order: Order | None = None,
     across_types: bool | None = None,
+    external_versions: bool = False,
     raw: bool = False,
     transaction: bool | None = True,
     payload: Arguments | None = None,
@@ -48,7 +49,7 @@ def handler_decorator(
     # Jobs have no order, and a catch-all handler cannot know which types it will receive.
     needs_order = order is None and not consumer.has_queues and type != CATCH_ALL
     order = Order.ANY if order is None else order
-    check_order(consumer.name, order, across_types)
+    check_order(consumer.name, order, across_types, external_versions)
     if timeout_seconds is not None:
         check_timeout(consumer.name, timeout_seconds)
     warn_of_pattern(consumer.name, type)
@@ -60,6 +61,7 @@ def handler_decorator(
             order=order,
             needs_order=needs_order,
             across_types=across_types,
+            external_versions=external_versions,
             raw=raw,
             batch=method == "on_batch",
             retry=retry,

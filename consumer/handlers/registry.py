@@ -79,6 +79,7 @@ class Consumer(Definition):
         *,
         order: Order | None = None,
         across_types: bool | None = None,
+        external_versions: bool = False,
         raw: bool = False,
         retry: Retry | None = None,
         timeout_seconds: float | None = None,
@@ -91,6 +92,7 @@ class Consumer(Definition):
         *,
         order: Order | None = None,
         across_types: bool | None = None,
+        external_versions: bool = False,
         raw: bool = False,
         retry: Retry | None = None,
         timeout_seconds: float | None = None,
@@ -103,6 +105,7 @@ class Consumer(Definition):
         *,
         order: Order | None = None,
         across_types: bool | None = None,
+        external_versions: bool = False,
         raw: bool = False,
         retry: Retry | None = None,
         timeout_seconds: float | None = None,
@@ -127,6 +130,9 @@ class Consumer(Definition):
             across_types: For `Order.LATEST`. The handlers that set it to True share one version per key, so that a late
                 update cannot undo a deletion. With False, each type has its own version, which suits independent
                 fields. If several types have that order, a worker does not start unless each states this option.
+            external_versions: For `Order.LATEST`, if another system numbers the versions, so that they can be recorded
+                out of order, as with webhooks. A lower version is then skipped even if it was recorded later. An equal
+                version with another type or payload is still dead-lettered.
             raw: Pass the psycopg connection, or the DB-API connection of ``database``, instead of a session.
             retry: Overrides the consumer's retry policy.
             timeout_seconds: Time limit per call. A handler that exceeds it is interrupted, and the failure is retried
@@ -140,8 +146,9 @@ class Consumer(Definition):
                 the annotation.
         """
         return handler_decorator(
-            self, "on", type, retry, timeout_seconds, order=order, across_types=across_types, raw=raw
-        )
+            self, "on", type, retry, timeout_seconds, order=order, across_types=across_types,
+            external_versions=external_versions, raw=raw,
+        )  # fmt: skip
 
     @overload
     def on_batch(
@@ -150,6 +157,7 @@ class Consumer(Definition):
         *,
         order: Order | None = None,
         across_types: bool | None = None,
+        external_versions: bool = False,
         raw: bool = False,
         retry: Retry | None = None,
         timeout_seconds: float | None = None,
@@ -162,6 +170,7 @@ class Consumer(Definition):
         *,
         order: Order | None = None,
         across_types: bool | None = None,
+        external_versions: bool = False,
         raw: bool = False,
         retry: Retry | None = None,
         timeout_seconds: float | None = None,
@@ -174,6 +183,7 @@ class Consumer(Definition):
         *,
         order: Order | None = None,
         across_types: bool | None = None,
+        external_versions: bool = False,
         raw: bool = False,
         retry: Retry | None = None,
         timeout_seconds: float | None = None,
@@ -191,8 +201,9 @@ class Consumer(Definition):
         if order in (Order.KEY, Order.NEXT):
             raise SettingsError(f"consumer {self.name}: on_batch does not support {order}; use on")
         return handler_decorator(
-            self, "on_batch", type, retry, timeout_seconds, order=order, across_types=across_types, raw=raw
-        )
+            self, "on_batch", type, retry, timeout_seconds, order=order, across_types=across_types,
+            external_versions=external_versions, raw=raw,
+        )  # fmt: skip
 
     def keep_copy(self, table: object, *, topic: str, type: str, columns: Iterable[str] | None = None) -> None:
         """Keep a table equal to a recorded table, which may be in another service's database.

@@ -47,6 +47,7 @@ class Registered:
         takes_session: False if the function takes only the event.
         around: The consumer's wrapper.
         across_types: See `Consumer.on`. None if it was not stated.
+        external_versions: See `Consumer.on`.
         order_advice: A sentence, if the function's parameters seem to be in the wrong order.
         needs_order: `order` is only the default, so events with a version are parked.
         copy: The kept copy whose changes it applies. The worker then calls no code of the application.
@@ -65,6 +66,7 @@ class Registered:
     around: Wrapper | None = None
     takes_session: bool = True
     across_types: bool | None = None
+    external_versions: bool = False
     order_advice: str | None = None
     needs_order: bool = False
     copy: KeptCopy | None = None

@@ -97,7 +97,7 @@ def check_job_type(consumer: str, method: str, function: object, type: str | Non
     return name
 
 
-def check_order(consumer: str, order: Order, across_types: object) -> None:
+def check_order(consumer: str, order: Order, across_types: object, external_versions: object) -> None:
     if not isinstance(order, Order):
         raise SettingsError(
             f"consumer {consumer}: order must be Order.ANY, Order.KEY, Order.LATEST or Order.NEXT, got {order!r}"
@@ -106,6 +106,10 @@ def check_order(consumer: str, order: Order, across_types: object) -> None:
         raise SettingsError(f"consumer {consumer}: across_types must be True or False, got {across_types!r}")
     if across_types is not None and order is not Order.LATEST:
         raise SettingsError(f"consumer {consumer}: across_types needs order=Order.LATEST, got {order}")
+    if not isinstance(external_versions, bool):
+        raise SettingsError(f"consumer {consumer}: external_versions must be True or False, got {external_versions!r}")
+    if external_versions and order is not Order.LATEST:
+        raise SettingsError(f"consumer {consumer}: external_versions needs order=Order.LATEST, got {order}")
 
 
 def check_version_scopes(consumer: str, table: HandlerTable) -> None:

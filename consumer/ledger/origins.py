@@ -1,7 +1,8 @@
 """The order in which two events of a key were recorded.
 
 Neither available fact suffices alone. Producers' clocks differ slightly, and a stream has commit order only until an
-event is published again.
+event is published again. Unless its ID is a UUIDv7, an event has only `Envelope.time`, which is the time of recording
+by default, but which the application may set to any value.
 """
 
 from __future__ import annotations
@@ -31,7 +32,6 @@ class Origin(NamedTuple):
 
     @classmethod
     def of(cls, event: Envelope, stream_id: str) -> Origin:
-        """Prefer the time in a UUIDv7 ID, because the application may set `Envelope.time` to any value."""
         event_id = event.id.hex
         if _is_uuid7(event_id):
             microseconds = (event.id.int >> 80) * 1000
@@ -47,6 +47,11 @@ class Origin(NamedTuple):
         """Return the latest possible origin of an event, given only when it was applied."""
         return cls(applied_microseconds, "", f"{applied_microseconds // 1000}-0")
 
+    @property
+    def may_be_misdated(self) -> bool:
+        """Whether its time may be one that the application has set."""
+        return bool(self.event_id) and not _is_uuid7(self.event_id)
+
     def moved_to(self, later: Origin) -> Origin:
         """Return this event's origin, as if it had been recorded and published together with a `later` one.
 
@@ -55,7 +60,7 @@ class Origin(NamedTuple):
         return Origin(later.microseconds + 1, self.event_id, later.stream_id)
 
     def is_after(self, other: Origin) -> bool:
-        """Whether this event was recorded later. If clock skew could explain that, the stream must confirm it."""
+        """Whether this event was recorded later. The stream must confirm that, unless the times leave no doubt."""
         if self.event_id == other.event_id:
             return False
         lead = self.microseconds - other.microseconds
@@ -63,7 +68,7 @@ class Origin(NamedTuple):
         is_tie = abs(lead) <= 1 and not is_ordered_by_id
         if self < other and not is_tie:
             return False
-        if lead > _MAX_SKEW_MICROSECONDS:
+        if lead > _MAX_SKEW_MICROSECONDS and not (self.may_be_misdated or other.may_be_misdated):
             return True
         position = _position(self.stream_id)
         other_position = _position(other.stream_id)

@@ -39,6 +39,7 @@ from consumer.ledger.statements import (
     uuid_array,
     with_lock_timeout,
 )
+from consumer.ledger.tenants import NO_TENANT
 from consumer.ledger.versions import EVENT_COLUMNS, EVENT_VALUES, SEQUENCE, SHARED, STORE_EVENT, Entity, StoredVersion
 from outbox.envelope import Envelope
 from outbox.postgres import search_path
@@ -276,6 +277,7 @@ class ProcessedMessages(ConsumerQueries):
         values["recorded_seconds"] = f"{offered.origin.microseconds}e-6"
         values["stream_id"] = offered.origin.stream_id
         values["state_digest"] = "" if offered.state_digest is None else str(offered.state_digest)
+        values["tenant_digest"] = str(offered.tenant_digest or NO_TENANT)
         if entity.is_sequence:
             return qualify(self.schema, _INSERT_NEXT), values
         if entity.is_shared:

@@ -3,8 +3,8 @@
 It covers the ID of the event that the row of ``entity_versions`` names. A worker of 0.8.0 replaces that ID and leaves
 the digest, which then matches no event.
 
-Its low bits describe the event's scope, and are zero for an empty one. Two tenants can send equal payloads for one key,
-whereas a script that sends a state again often binds no context.
+Its low bits describe the event's scope, and are zero for an empty one. They count only in a row that lacks a
+``tenant_digest``, where nothing else tells two tenants apart. A worker of 0.9.0 reads them in every row.
 """
 
 from __future__ import annotations
@@ -49,10 +49,15 @@ def state_digest(delivery: Delivery, event_id: str, scope: ContextScope) -> int:
 
 
 def is_same_state(first: int, second: int) -> bool:
-    """Return whether two digests have the same type and payload, and are not of two different scopes."""
-    if first & _SCOPE_MASK and second & _SCOPE_MASK:
-        return first == second
+    """Return whether two digests have the same type and payload."""
     return first & ~_SCOPE_MASK == second & ~_SCOPE_MASK
+
+
+def are_different_scopes(first: int, second: int) -> bool:
+    """Return whether both digests have a scope, and not the same one."""
+    first_scope = first & _SCOPE_MASK
+    second_scope = second & _SCOPE_MASK
+    return bool(first_scope and second_scope) and first_scope != second_scope
 
 
 def _hash(data: bytes) -> int:

@@ -7,6 +7,7 @@ Invariants:
   ``across_types``, a batch that is partly out of order can deadlock, and then runs again.
 * The columns that describe an event count only while ``event_version`` equals ``version``. An operator can
   change ``version`` alone, and a stored row may lack them.
+* ``tenant_digest`` counts only while ``tenant_event_id`` equals ``event_id``, which a worker of 0.9.0 changes alone.
 * With ``across_types``, an event advances both its key's `SHARED` row and its own type's row, and must be newer than
   the rows of all the sharing types. Workers with and without the option can therefore run together.
 
@@ -35,6 +36,7 @@ from consumer.ledger.statements import (
     text_array,
     with_lock_timeout,
 )
+from consumer.ledger.tenants import NO_TENANT
 
 #: The ``type`` of the rows that span event types: for `Order.NEXT`, and for `Order.LATEST` with ``across_types``.
 SEQUENCE: Final = ""
@@ -43,18 +45,23 @@ SHARED: Final = "*"
 _FEW_LOOKUPS: Final = 2
 
 #: The columns that every insert fills in the same way, and their values for a single event.
-EVENT_COLUMNS: Final = "consumer, topic, key, event_id, event_version, recorded_at, stream_id, state_digest"
+EVENT_COLUMNS: Final = """
+    consumer, topic, key, event_id, event_version, recorded_at, stream_id, state_digest,
+    tenant_digest, tenant_event_id"""
 EVENT_VALUES: Final = """%(consumer)s, %(topic)s, %(key)s, %(event_id)s::uuid, %(version)s::bigint,
-    to_timestamp(%(recorded_seconds)s), %(stream_id)s, nullif(%(state_digest)s, '')::bigint"""
+    to_timestamp(%(recorded_seconds)s), %(stream_id)s, nullif(%(state_digest)s, '')::bigint,
+    %(tenant_digest)s::bigint, %(event_id)s::uuid"""
 #: The assignments that store them in an existing row ``v``. An event that was recorded after a reuse brings the key up
 #: to date, and so ends the report.
 STORE_EVENT: Final = """
     event_id = excluded.event_id, event_version = excluded.event_version, recorded_at = excluded.recorded_at,
     stream_id = excluded.stream_id, state_digest = excluded.state_digest, updated_at = now(),
+    tenant_digest = excluded.tenant_digest, tenant_event_id = excluded.tenant_event_id,
     reused_at = CASE WHEN v.reused_at >= excluded.recorded_at THEN v.reused_at END"""
+_STORED_TENANT = "CASE WHEN tenant_event_id = event_id THEN tenant_digest END"
 #: The columns that `stored_versions` reads. They are text and integers, on which all drivers agree.
-STORED_COLUMNS: Final = """
-    topic, type, key, version, first_version, stream_id, state_digest,
+STORED_COLUMNS: Final = f"""
+    topic, type, key, version, first_version, stream_id, state_digest, {_STORED_TENANT},
     CASE WHEN event_version = version THEN event_id::text END,
     (date_part('epoch', CASE WHEN event_version = version THEN recorded_at ELSE updated_at END) * 1e6)::bigint"""
 
@@ -76,13 +83,13 @@ _LOOKUP = f"""
 #: Expands the result of `_json_rows`.
 _ROWS = """json_to_recordset(%(rows)s::json) AS batch (
     topic text, type text, key text, version bigint, first_version bigint,
-    event_id uuid, microseconds bigint, stream_id text, state_digest bigint)"""
+    event_id uuid, microseconds bigint, stream_id text, state_digest bigint, tenant_digest bigint)"""
 
 #: The update is unconditional, because `VersionRules` has compared the versions while holding the lock.
 _ADVANCE = f"""
     INSERT INTO {{entity_versions}} AS v ({EVENT_COLUMNS}, type, version, first_version)
     SELECT %(consumer)s, topic, key, event_id, version, to_timestamp(microseconds / 1e6::float8), stream_id,
-           state_digest, type, version, first_version
+           state_digest, tenant_digest, event_id, type, version, first_version
     FROM {_ROWS}
     ON CONFLICT (consumer, topic, type, key) DO UPDATE
     SET version = excluded.version, first_version = excluded.first_version, {STORE_EVENT}
@@ -92,10 +99,11 @@ _ADVANCE = f"""
 _REPEAT = f"""
     INSERT INTO {{entity_versions}} AS v ({EVENT_COLUMNS}, type)
     SELECT %(consumer)s, topic, key, event_id, version, to_timestamp(microseconds / 1e6::float8), stream_id,
-           state_digest, type
+           state_digest, tenant_digest, event_id, type
     FROM {_ROWS}
     ON CONFLICT (consumer, topic, type, key) DO UPDATE
-    SET recorded_at = excluded.recorded_at, stream_id = excluded.stream_id, state_digest = excluded.state_digest
+    SET recorded_at = excluded.recorded_at, stream_id = excluded.stream_id, state_digest = excluded.state_digest,
+        tenant_digest = excluded.tenant_digest, tenant_event_id = excluded.tenant_event_id
     WHERE v.event_id = excluded.event_id
 """
 
@@ -107,14 +115,16 @@ _IS_PLAINLY_NEWER = "v.version < excluded.version AND (excluded.recorded_at <= v
 #: either, which would make a new row look revoked.
 _ADVANCE_ENTITIES = f"""
     INSERT INTO {{entity_versions}} AS v ({EVENT_COLUMNS}, type, version)
-    SELECT %(consumer)s, topic, key, event_id, offered, recorded_at, stream_id, state_digest, %(entity_type)s, offered
+    SELECT %(consumer)s, topic, key, event_id, offered, recorded_at, stream_id, state_digest,
+        tenant_digest, event_id, %(entity_type)s, offered
     FROM before, (
         -- Hiding the number of keys keeps the estimated cost too low for JIT compilation.
         SELECT *, to_timestamp(microseconds / 1e6::float8) AS recorded_at FROM unnest(
             (SELECT %(topics)s::text[]), (SELECT %(keys)s::text[]), (SELECT %(versions)s::bigint[]),
             (SELECT %(ids)s::uuid[]), (SELECT %(microseconds)s::bigint[]), (SELECT %(stream_ids)s::text[]),
-            (SELECT %(state_digests)s::bigint[])
-        ) WITH ORDINALITY AS events (topic, key, version, event_id, microseconds, stream_id, state_digest, n)
+            (SELECT %(state_digests)s::bigint[]), (SELECT %(tenant_digests)s::bigint[])
+        ) WITH ORDINALITY
+            AS events (topic, key, version, event_id, microseconds, stream_id, state_digest, tenant_digest, n)
     ) AS batch, LATERAL (
         SELECT CASE WHEN NOT EXISTS (
             SELECT FROM unnest(%(sharing_types)s::text[]) AS sharing (type) WHERE (
@@ -163,12 +173,14 @@ class StoredVersion(NamedTuple):
     Attributes:
         first_version: In a sequence, the version since which each is known to be applied or marked as skipped.
         state_digest: For `Order.LATEST`, see `consumer.ledger.states`.
+        tenant_digest: See `consumer.ledger.tenants`. None if the row does not say whether its event had a tenant.
     """
 
     version: int
     origin: Origin
     first_version: int | None = None
     state_digest: int | None = None
+    tenant_digest: int | None = None
 
     def describe(self) -> str:
         if not self.origin.event_id:
@@ -209,14 +221,14 @@ class Versions(ConsumerQueries):
 
     def revoked(self, connection: Connection, entities: Collection[Entity]) -> dict[Entity, StoredVersion | None]:
         """Return each entity's last applied event, if its version was revoked or reset. Uses the primary key."""
-        statement = """
+        statement = f"""
             SELECT stored.*
             FROM unnest((SELECT %(topics)s::text[]), (SELECT %(types)s::text[]), (SELECT %(keys)s::text[]))
                     AS batch (topic, type, key),
                 LATERAL (
-                    SELECT topic, type, key, event_version, first_version, stream_id, state_digest, event_id::text,
-                        (date_part('epoch', recorded_at) * 1e6)::bigint
-                    FROM {entity_versions}
+                    SELECT topic, type, key, event_version, first_version, stream_id, state_digest, {_STORED_TENANT},
+                        event_id::text, (date_part('epoch', recorded_at) * 1e6)::bigint
+                    FROM {{entity_versions}}
                     WHERE consumer = %(consumer)s AND topic = batch.topic AND type = batch.type AND key = batch.key
                         AND event_version IS NOT NULL AND (version IS NULL OR version < event_version) LIMIT 1
                 ) AS stored
@@ -277,7 +289,7 @@ class Versions(ConsumerQueries):
         """
         entities = sorted(newest)
         topics, types, keys = zip(*entities, strict=True)
-        versions, origins, _, state_digests = zip(*[newest[entity] for entity in entities], strict=True)
+        versions, origins, _, state_digests, tenants = zip(*[newest[entity] for entity in entities], strict=True)
         microseconds, ids, stream_ids = zip(*origins, strict=True)
         parameters = {
             "consumer": self.consumer,
@@ -291,6 +303,7 @@ class Versions(ConsumerQueries):
             "microseconds": number_array(microseconds),
             "stream_ids": text_array(stream_ids),
             "state_digests": number_array(state_digests),
+            "tenant_digests": number_array(tenant or NO_TENANT for tenant in tenants),
             "batch_size": len(entities),
             "lock_timeout": milliseconds(lock_timeout_seconds),
         }
@@ -368,6 +381,7 @@ def _json_rows(versions: Mapping[Entity, StoredVersion]) -> str:
             "version": stored.version,
             "first_version": stored.first_version,
             "state_digest": stored.state_digest,
+            "tenant_digest": stored.tenant_digest,
         }
         for entity, stored in versions.items()
     ]
@@ -377,13 +391,13 @@ def _json_rows(versions: Mapping[Entity, StoredVersion]) -> str:
 def stored_versions(rows: Iterable[tuple[Any, ...]]) -> dict[Entity, StoredVersion | None]:
     """Convert rows of `STORED_COLUMNS`. An entity without an applied version maps to None."""
     versions: dict[Entity, StoredVersion | None] = {}
-    for topic, type, key, version, first_version, stream_id, state_digest, event_id, microseconds in rows:
+    for topic, type, key, version, first_version, stream_id, state_digest, tenant, event_id, microseconds in rows:
         if version is None:
             stored = None
         elif event_id is None:
             stored = StoredVersion(version, Origin.unknown(microseconds))
         else:
             origin = Origin(microseconds, event_id.replace("-", ""), stream_id)
-            stored = StoredVersion(version, origin, first_version, state_digest)
+            stored = StoredVersion(version, origin, first_version, state_digest, tenant)
         versions[Entity(topic, type, key)] = stored
     return versions

@@ -23,6 +23,7 @@ import psycopg
 from consumer.ledger import Connection, Operations, OrderingKey, Selection
 from consumer.ledger.operator.sequences import SequenceActions
 from consumer.ledger.session import read_committed, read_only_snapshot
+from consumer.ledger.tenants import are_different_tenants
 from outbox import clock
 from outbox.retry import Stop
 
@@ -233,7 +234,8 @@ def _restart_sequences(
         if current is None or current.version < first.version:  # an earlier page has restarted it
             continue
         all_numbers = [letter.number for letter in letters]
-        if current.origin.is_after(first.origin):  # they would overwrite the effect of that later event
+        is_other_tenant = are_different_tenants(first.tenant_digest, current.tenant_digest)
+        if current.origin.is_after(first.origin) and not is_other_tenant:  # they would overwrite that event's effect
             results |= dict.fromkeys(all_numbers, SkipReason.DONE)
             continue
         if any(map(first.origin.is_after, sequences.unfinished(connection, entity))):  # it could join the new sequence

@@ -16,6 +16,7 @@ from consumer.ledger.dead_letters import stored_dead_letter
 from consumer.ledger.origins import Origin
 from consumer.ledger.processed import Insert
 from consumer.ledger.states import state_digest
+from consumer.ledger.tenants import tenant_of_scope
 from consumer.ledger.versions import StoredVersion
 from outbox.envelope import Envelope
 from outbox.envelope.scope import scope_of
@@ -277,8 +278,15 @@ class Item:
         """What its `entity` stores if it is applied."""
         origin = self.origin
         if self.entity and self.entity.is_sequence:
-            return StoredVersion(self.version, origin)
-        return StoredVersion(self.version, origin, state_digest=self.digest_for(origin))
+            return StoredVersion(self.version, origin, tenant_digest=self.tenant_digest)
+        return StoredVersion(
+            self.version, origin, state_digest=self.digest_for(origin), tenant_digest=self.tenant_digest
+        )
+
+    @property
+    def tenant_digest(self) -> int:
+        assert self.event is not None
+        return tenant_of_scope(scope_of(self.event.headers))
 
     def digest_for(self, origin: Origin) -> int:
         """Return the digest of its state, for a row that names the event of `origin`."""

@@ -237,7 +237,15 @@ def _by_name(found: list[messages.Message]) -> dict[str, list[messages.Message]]
 QUERIED_TABLES = {"outbox", "processed_messages", "entity_versions", "dead_letters"}
 #: Columns of those tables that hold internal state, and are also only named.
 INTERNAL_COLUMNS = {
-    "entity_versions": ("event_id", "event_version", "recorded_at", "stream_id", "first_version", "skipped"),
+    "entity_versions": (
+        "event_id",
+        "event_version",
+        "recorded_at",
+        "stream_id",
+        "first_version",
+        "skipped",
+        "tenant_event_id",
+    ),
 }
 
 

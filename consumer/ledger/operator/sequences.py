@@ -10,7 +10,9 @@ from typing import NamedTuple
 
 from consumer.ledger.origins import Origin
 from consumer.ledger.statements import Connection, ConsumerQueries
+from consumer.ledger.tenants import tenant_of_scope
 from consumer.ledger.versions import SEQUENCE, STORED_COLUMNS, Entity, StoredVersion, stored_versions
+from outbox.envelope.scope import scope_of
 from outbox.transport import Delivery
 from outbox.transport.reports import VERSION_REUSED
 
@@ -21,6 +23,7 @@ class ReusedLetter(NamedTuple):
     number: int
     version: int
     origin: Origin
+    tenant_digest: int
 
 
 class SequenceActions(ConsumerQueries):
@@ -42,7 +45,10 @@ class SequenceActions(ConsumerQueries):
         letters = defaultdict(list)
         rows = self._run(connection, statement, (list(numbers), VERSION_REUSED))
         for number, topic, key, version, type, *entry in rows:
-            letters[Entity(topic, type or SEQUENCE, key)].append(ReusedLetter(number, version, _origin(*entry)))
+            delivery = _delivery(*entry)
+            tenant = tenant_of_scope(scope_of(delivery.event().headers))
+            letter = ReusedLetter(number, version, _origin(delivery), tenant)
+            letters[Entity(topic, type or SEQUENCE, key)].append(letter)
         return letters
 
     def current(self, connection: Connection, entity: Entity, *, lock: bool) -> StoredVersion | None:
@@ -75,7 +81,7 @@ class SequenceActions(ConsumerQueries):
         """
         parameters: dict[str, object] = {"consumer": self.consumer, **entity._asdict()}
         parameters |= {"is_sequence": entity.is_sequence, "reused": VERSION_REUSED}
-        return [_origin(*entry) for entry in self._run(connection, statement, parameters)]
+        return [_origin(_delivery(*entry)) for entry in self._run(connection, statement, parameters)]
 
     def restart(self, connection: Connection, entity: Entity, version: int) -> None:
         """Make a locked sequence expect `version` next."""
@@ -87,6 +93,9 @@ class SequenceActions(ConsumerQueries):
         self._run(connection, statement, {"consumer": self.consumer, **entity._asdict(), "previous": version - 1})
 
 
-def _origin(stream: str, stream_id: str, parts: Sequence[bytes]) -> Origin:
-    fields = dict(zip(parts[::2], parts[1::2], strict=True))
-    return Origin.of(Delivery(stream, stream_id, fields).event(), stream_id)
+def _delivery(stream: str, stream_id: str, parts: Sequence[bytes]) -> Delivery:
+    return Delivery(stream, stream_id, dict(zip(parts[::2], parts[1::2], strict=True)))
+
+
+def _origin(delivery: Delivery) -> Origin:
+    return Origin.of(delivery.event(), delivery.receipt)

@@ -8,6 +8,9 @@ not end with its last recorded event. `Order.NEXT` applies each version once, so
 
 Both dead-letter a change that they refuse for that reason. If `Order.LATEST` learns of a reuse only after it has
 applied the later event, nothing is left to dead-letter, and the status reports the key.
+
+Two tenants' versions say nothing about each other, so an event that another tenant's version refuses is dead-lettered.
+With ``external_versions``, the order of recording says nothing, and only equal versions can be a reuse.
 """
 
 from __future__ import annotations
@@ -18,7 +21,8 @@ from consumer.handlers import Consumer
 from consumer.handlers.table import CATCH_ALL
 from consumer.ledger import Connection, DeadLetter, Entity, Ledger
 from consumer.ledger.origins import Origin
-from consumer.ledger.states import is_same_state
+from consumer.ledger.states import are_different_scopes, is_same_state
+from consumer.ledger.tenants import are_different_tenants
 from consumer.ledger.versions import SHARED, StoredVersion
 from consumer.processing.failures.policy import park, park_or_dead_letter
 from consumer.processing.outcomes import APPLIED, DEAD, IGNORED, STALE, Item, Outcome
@@ -26,6 +30,15 @@ from outbox.transport.reports import MISSING_VERSION_CAUSES, VERSION_REUSED
 
 #: A recorded table's versions are microseconds since the Unix epoch. Counters stay below them, and nanoseconds above.
 _CLOCK_VERSIONS = range(10**15, 10**16)
+
+_EXTERNAL_VERSIONS_ADVICE = (
+    ". If the versions come from another system and can be recorded out of order, as those of webhooks can, pass "
+    "external_versions=True to the handler"
+)
+_OTHER_TENANT_ADVICE = (
+    "If each tenant has its own entity, put the tenant in the key. If tenants share the entity, record its events "
+    "inside context.bind(tenant=None). To apply this event, requeue it with --restart-sequence. Otherwise discard it"
+)
 
 
 class VersionRules:
@@ -62,7 +75,7 @@ class VersionRules:
         for undone in _lost_events_undone(items, stored, lost):
             stored[undone] = None
         rest = [item for item in items if item not in overtaken]
-        return dict.fromkeys(overtaken, STALE) | self._admit_latest(raw, rest, stored)
+        return overtaken | self._admit_latest(raw, rest, stored)
 
     # --- Order.LATEST ---
 
@@ -117,6 +130,9 @@ class VersionRules:
             if current is None or _replaces(item, current):
                 applied[entity] = item
                 latest[entity] = item.offered
+            elif _is_of_other_tenant(item, current):
+                outcomes[item] = _dead_letter_other_tenant(item, current)
+                continue
             elif _is_late(item, current):
                 pass
             elif _repeats(item, current, stored):
@@ -128,7 +144,7 @@ class VersionRules:
                     repeated |= dict.fromkeys(item.version_scopes, repeat)
                 continue
             elif not _is_replaced_counter(item, current):
-                outcomes[item] = _dead_letter_reuse(item, current, "If it has the key's current state in the producer")
+                outcomes[item] = _dead_letter_change(item, current)
                 continue
             if current and (last := _find_outdating(item, current)):
                 item.conflict = current
@@ -185,12 +201,14 @@ class VersionRules:
         first_version = item.version
         if current and current.first_version:
             first_version = current.first_version
-        self._ledger.versions.advance(raw, {entity: StoredVersion(item.version, item.origin, first_version)})
+        self._ledger.versions.advance(raw, {entity: item.offered._replace(first_version=first_version)})
         self._ledger.missing_versions.wake_successors(raw, entity, item.version)
         return APPLIED if item.handler else IGNORED
 
     def _refuse_passed(self, raw: Connection, item: Item, entity: Entity, current: StoredVersion) -> Outcome:
         """Dead-letter an event whose version the sequence has passed, unless it was skipped or may be a replay."""
+        if _is_of_other_tenant(item, current):
+            return _dead_letter_other_tenant(item, current)
         contradicts = _contradicts(item.version, item.origin, current)
         if self._ledger.versions.was_skipped(raw, entity, item.version):
             if contradicts:
@@ -199,7 +217,7 @@ class VersionRules:
             return STALE
         if not (contradicts or self._was_used_by_another(raw, item, current)):
             return STALE
-        return _dead_letter_reuse(item, current, "If the key was deleted and created again")
+        return _dead_letter(item, current, _reuse_error(item, current, "If the key was deleted and created again"))
 
     def _was_used_by_another(self, raw: Connection, item: Item, current: StoredVersion) -> bool:
         """Whether the item's version is known to have been applied, and the item is known not to be a replay.
@@ -223,20 +241,25 @@ class VersionRules:
 
 def _overtaken_by_lost_events(
     items: Sequence[Item], stored: Mapping[Entity, StoredVersion | None], lost: Mapping[Entity, StoredVersion | None]
-) -> set[Item]:
-    """Return the items that may precede a lost event, while the version that was applied before it is unknown.
+) -> dict[Item, Outcome]:
+    """Refuse the items that may precede a lost event, while the version that was applied before it is unknown.
 
     That version may be higher than theirs. If one of them has the newest committed version after all,
     ``consumer reconcile --repair`` applies it.
     """
-    overtaken = set()
+    overtaken = {}
     for item in items:
         assert item.entity is not None
         last = lost.get(item.entity)
         if last is None or stored[item.entity] is not None:
             continue
-        if item.version < last.version and item.origin.may_precede(last.origin):
-            overtaken.add(item)
+        may_precede = _has_external_version(item) or item.origin.may_precede(last.origin)
+        if item.version >= last.version or not may_precede:
+            continue
+        if not _is_of_other_tenant(item, last):
+            overtaken[item] = STALE
+        elif not _is_forced(item):
+            overtaken[item] = _dead_letter_other_tenant(item, last)
     return overtaken
 
 
@@ -256,11 +279,26 @@ def _lost_events_undone(
     return undone
 
 
-def _dead_letter_reuse(item: Item, current: StoredVersion, condition: str) -> Outcome:
-    error = (
+def _reuse_error(item: Item, current: StoredVersion, condition: str) -> str:
+    return (
         f"version {item.version} is already used: the key is at {current.describe()}. {condition}, requeue this event "
         "with --restart-sequence. Otherwise discard it"
     )
+
+
+def _dead_letter_change(item: Item, current: StoredVersion) -> Outcome:
+    error = _reuse_error(item, current, "If it has the key's current state in the producer")
+    if item.version < current.version:
+        error += _EXTERNAL_VERSIONS_ADVICE
+    return _dead_letter(item, current, error)
+
+
+def _dead_letter_other_tenant(item: Item, current: StoredVersion) -> Outcome:
+    error = f"version {item.version} is refused, because another tenant has left the key at {current.describe()}"
+    return _dead_letter(item, current, f"{error}. {_OTHER_TENANT_ADVICE}")
+
+
+def _dead_letter(item: Item, current: StoredVersion, error: str) -> Outcome:
     item.conflict = current
     item.dead_letter = DeadLetter(item.delivery, item.event, VERSION_REUSED, error, attempts=0)
     return DEAD
@@ -270,17 +308,34 @@ def _is_forced(item: Item) -> bool:
     return item.leased_retry is not None and item.leased_retry.past_gap
 
 
+def _has_external_version(item: Item) -> bool:
+    return item.handler is not None and item.handler.external_versions
+
+
+def _is_of_other_tenant(item: Item, current: StoredVersion) -> bool:
+    return are_different_tenants(item.tenant_digest, current.tenant_digest)
+
+
 def _replaces(item: Item, current: StoredVersion) -> bool:
-    """Whether `Order.LATEST` applies an item. A forced item's version means nothing, so only its origin counts."""
+    """Whether `Order.LATEST` applies an item. A forced item's origin counts, unless its version is external."""
     if not _is_forced(item):
         return item.version > current.version
+    if _is_of_other_tenant(item, current):
+        return True
+    if _has_external_version(item):
+        return item.version >= current.version
     if item.version > current.version:
         return not (current.origin.event_id and current.origin.is_after(item.origin))
     return not _is_late(item, current)
 
 
 def _is_late(item: Item, current: StoredVersion) -> bool:
-    """Whether an item that does not replace `current` was recorded before it, or is the event that set it."""
+    """Whether an item that does not replace `current` precedes it, or is the event that set it."""
+    if _has_external_version(item):
+        if item.version < current.version:
+            return True
+        if current.state_digest is not None and not _has_state(item, current):
+            return False
     if item.version >= current.version and current.origin.is_after(item.origin):
         return True
     return not _contradicts(item.version, item.origin, current)
@@ -289,15 +344,27 @@ def _is_late(item: Item, current: StoredVersion) -> bool:
 def _repeats(item: Item, current: StoredVersion, stored: Mapping[Entity, StoredVersion | None]) -> bool:
     """Whether an item sends the applied state again. Without a digest, which 0.8.0 omits, type and version decide."""
     if current.state_digest is not None:
-        return is_same_state(item.digest_for(current.origin), current.state_digest)
+        return _has_state(item, current)
     of_type = stored[item.version_scopes[-1]]
     return of_type is not None and item.version == of_type.version == current.version
 
 
+def _has_state(item: Item, current: StoredVersion) -> bool:
+    """Whether an item has the type and payload of `current`. If the stored tenant is unknown, the scope stands in."""
+    assert current.state_digest is not None
+    digest = item.digest_for(current.origin)
+    if current.tenant_digest is None and are_different_scopes(digest, current.state_digest):
+        return False
+    return is_same_state(digest, current.state_digest)
+
+
 def _confirmed(current: StoredVersion, repeat: Item) -> StoredVersion:
     """Return `current` as of an item that repeats it, so that a change from before that item is no longer forced."""
-    digest = repeat.digest_for(current.origin)
-    return current._replace(origin=current.origin.moved_to(repeat.origin), state_digest=digest)
+    return current._replace(
+        origin=current.origin.moved_to(repeat.origin),
+        state_digest=repeat.digest_for(current.origin),
+        tenant_digest=current.tenant_digest or repeat.tenant_digest,
+    )
 
 
 def _is_replaced_counter(item: Item, current: StoredVersion) -> bool:
@@ -308,9 +375,10 @@ def _is_replaced_counter(item: Item, current: StoredVersion) -> bool:
 def _find_outdating(item: Item, current: StoredVersion) -> StoredVersion | None:
     """Return the event with the lower version, if it seems to have been recorded after the other one."""
     origin = item.origin
-    if _is_forced(item) or item.version == current.version:
+    if _is_forced(item) or _has_external_version(item) or item.version == current.version:
         return None
-    if item.leased_retry:  # while it waited, earlier events may have been published again, behind it
+    # While a retry waited, earlier events may have been published again, behind it. Only sure times can show that.
+    if item.leased_retry and not (origin.may_be_misdated or current.origin.may_be_misdated):
         origin = origin._replace(stream_id="")
     if not _contradicts(item.version, origin, current):
         return None
