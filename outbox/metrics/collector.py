@@ -37,9 +37,9 @@ from outbox.telemetry import (
     StandBy,
     StreamFailed,
     Trimmed,
+    WorkerCreated,
 )
 from outbox.telemetry.health import Health
-from outbox.telemetry.measurements import WorkerCreated
 from outbox.text.extras import missing_extra
 
 try:

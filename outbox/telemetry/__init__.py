@@ -30,6 +30,7 @@ from outbox.telemetry.measurements import (
     StreamFailed,
     StreamPaused,
     Trimmed,
+    WorkerCreated,
     guarded,
 )
 
@@ -54,5 +55,6 @@ __all__ = [
     "StreamFailed",
     "StreamPaused",
     "Trimmed",
+    "WorkerCreated",
     "guarded",
 ]

@@ -16,8 +16,7 @@ from outbox.envelope import Envelope
 from outbox.envelope.validation import DUE_HEADER
 from outbox.loggers import Logger
 from outbox.scheduler import Timer
-from outbox.telemetry import Applied, Durations, Outcomes
-from outbox.telemetry.measurements import WorkerCreated
+from outbox.telemetry import Applied, Durations, Outcomes, WorkerCreated
 
 _log = Logger("consumer.worker")
 

@@ -25,10 +25,10 @@ from outbox.telemetry import (
     Sealed,
     StandBy,
     StreamFailed,
+    WorkerCreated,
     guarded,
 )
 from outbox.telemetry.health import Health, Heartbeat
-from outbox.telemetry.measurements import WorkerCreated
 from tests.support.probing import refusing_port
 
 UNREACHABLE = {
