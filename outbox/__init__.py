@@ -19,7 +19,6 @@ from outbox import context
 from outbox.envelope import Envelope, Event, Job
 from outbox.envelope.event_type import EventType
 from outbox.errors import InvalidEvent, NoTransaction, OutboxError, SchemaError, SettingsError
-from outbox.postgres import sqlalchemy_endings as _sqlalchemy_endings
 
 if TYPE_CHECKING:
     from outbox.writer import Writer, record, record_async
@@ -39,8 +38,6 @@ __all__ = [
     "record",
     "record_async",
 ]
-
-_sqlalchemy_endings.install()
 
 
 def __getattr__(name: str) -> Any:

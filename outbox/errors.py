@@ -62,10 +62,11 @@ class InvalidKey(_FieldError, ValueError):
 
 
 class NoTransaction(OutboxError):
-    """A write is not part of the business transaction: it is made in autocommit mode, or follows the last commit.
+    """A write is not part of the business transaction: it is made in autocommit mode, or is never committed.
 
-    To do: begin a transaction, and record the events before its commit. If ``close()`` raised this error, the events
-    that followed the last commit have been discarded, and the earlier commits stand.
+    To do: begin a transaction, and commit it after you record the events. If ``close()`` or the end of a Flask request
+    raised this error, the uncommitted events and jobs have been discarded, and any earlier commits stand. To discard
+    them on purpose, call ``rollback()``.
     """
 
 

@@ -8,7 +8,8 @@
 * `tasks`, `arguments`: functions registered with `Consumer.task`, and their arguments as payloads.
 * `tags`: the JSON form of arguments whose types plain JSON would lose.
 * `time_zones`: the zones of their datetimes.
-* `enqueueing`, `held_calls`, `separate_commit`: the recording of their calls.
+* `enqueueing`, `separate_commit`: the recording of their calls.
+* `held_calls`, `dropped_calls`, `request_commits`: the calls of ``delay`` in a Flask request.
 * `options`: `Order`, `Retry` and `Execute`.
 * `retry_later`: `RetryLater`.
 * `dead_callback`: the `on_dead` callback and its argument.

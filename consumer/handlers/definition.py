@@ -5,8 +5,10 @@ from __future__ import annotations
 from typing import Literal
 
 from consumer.copies.definition import KeptCopy
+from consumer.handlers import request_commits
 from consumer.handlers.dead_callback import DeadCallback
 from consumer.handlers.decorator_types import Lifespan
+from consumer.handlers.enqueueing import scoped_of
 from consumer.handlers.options import Order, Retry
 from consumer.handlers.table import CATCH_ALL, HandlerTable, Registered, Wrapper
 from consumer.schedules import Schedule
@@ -37,6 +39,8 @@ class Definition:
         self.schedules: list[Schedule] = []
         self.stated_types: set[str] = set()  # internal: those passed to `task` or `periodic` as ``type``
         self.copies: list[KeptCopy] = []  # internal
+        if scoped := scoped_of(database):
+            request_commits.follow(scoped)
 
     @property
     def topics(self) -> tuple[str, ...]:

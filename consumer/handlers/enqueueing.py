@@ -14,7 +14,7 @@ from sqlalchemy import Connection
 from sqlalchemy.orm import Session, SessionTransactionOrigin, scoped_session
 from sqlalchemy.util import ThreadLocalRegistry
 
-from consumer.handlers import held_calls, separate_commit
+from consumer.handlers import dropped_calls, held_calls, request_commits, separate_commit
 from consumer.ledger import admission
 from outbox.envelope import RUN_AT, Envelope, Job, rfc3339
 from outbox.envelope.context import with_context
@@ -23,7 +23,6 @@ from outbox.errors import InvalidEvent, SchemaError, SettingsError
 from outbox.postgres import drivers
 from outbox.postgres.discarded import flask_in_request, has_unflushed_changes
 from outbox.postgres.session_connections import flushed_engines, open_connections
-from outbox.postgres.sqlalchemy_endings import has_committed
 from outbox.settings.application import configured_schema
 from outbox.writer import JobWriter
 
@@ -189,7 +188,7 @@ def place_call(
     may_have_written = not joins and _has_written_or_locked(session)
     can_wait = not joins and _may_write_in_request(session)
     # A call that follows a commit usually belongs to it, so the failure of a later write must not drop the call.
-    if has_committed(session) and not may_have_written:
+    if request_commits.has_committed(session) and not may_have_written:
         can_wait = False
     # Unless an object was saved, the transaction may only have locked a row, and a request need not commit that.
     if may_have_written and (flushed_engines(session) or not can_wait):
@@ -197,22 +196,30 @@ def place_call(
     if joins:
         held_calls.join_transaction(session)  # they are earlier
         join(caller)
+        if _is_in_request(session):
+            dropped_calls.follow(session, dropped_calls.new_call(job.type))
     elif can_wait:
         JobWriter().check(job)
-        held_calls.hold(session, join, prepare_alone(session), may_have_written=may_have_written)
+        held_calls.hold(session, job.type, join, prepare_alone(session), may_have_written=may_have_written)
     else:
         prepare_alone(session)()
 
 
+def _is_in_request(session: Session) -> bool:
+    """Return whether the Session is a Flask request's. A handler or a task may only have pushed a request's context."""
+    if not flask_in_request() or running_job.get():
+        return False
+    return not separate_commit.is_lent(drivers.session_bind(session, "delay"))
+
+
 def _may_write_in_request(session: Session) -> bool:
     """Return whether a request can still write with this Session. Elsewhere, no end is certain to release a call."""
-    if not flask_in_request() or running_job.get():
+    if not _is_in_request(session):
         return False
     transaction = session.get_transaction()
     if transaction and not transaction.is_active:  # in an after_commit hook, or after a failed flush
         return False
-    bind = drivers.session_bind(session, "delay")
-    if isinstance(bind, Connection) or separate_commit.is_lent(bind):  # a test's or a handler's transaction
+    if isinstance(drivers.session_bind(session, "delay"), Connection):  # a test's transaction
         return False
     return not any(map(drivers.has_failed, open_connections(session)))
 

@@ -3,7 +3,8 @@
 A held call is in memory only, and has one of three ends:
 
 * Its Session commits: the call is recorded in that transaction, unless that is read-only or has failed.
-* A transaction of its Session has written, and ends without a commit: the call is dropped.
+* A transaction of its Session has written, and ends without a commit: the call is dropped. Unless a rollback has
+  ended it, `dropped_calls` fails the request.
 * The view or the request ends, and neither has happened: the call is committed alone.
 """
 
@@ -21,6 +22,7 @@ from sqlalchemy import Connection, event
 from sqlalchemy.exc import SQLAlchemyError
 from sqlalchemy.orm import Session, SessionTransaction
 
+from consumer.handlers import dropped_calls
 from outbox.postgres import drivers
 from outbox.postgres.discarded import FIRST_ERROR_STATUS, flask_in_request, has_unflushed_changes, writes_of
 from outbox.postgres.session_connections import flushed_engines, listen, open_connections
@@ -43,10 +45,16 @@ class _Call(NamedTuple):
     join: Callable[[Session], None]
     commit_alone: Callable[[], None]
     context: Context
+    origin: dropped_calls.RequestCall
 
 
 def hold(
-    session: Session, join: Callable[[Session], None], commit_alone: Callable[[], None], *, may_have_written: bool
+    session: Session,
+    task: str,
+    join: Callable[[Session], None],
+    commit_alone: Callable[[], None],
+    *,
+    may_have_written: bool,
 ) -> None:
     """Call at most one of the two functions, by the end of the current request.
 
@@ -63,7 +71,7 @@ def hold(
     held = _by_session[session]
     if not held.calls:
         flask.after_this_request(partial(_end_view, session))
-    held.calls.append(_Call(join, commit_alone, copy_context()))
+    held.calls.append(_Call(join, commit_alone, copy_context(), dropped_calls.new_call(task)))
     if may_have_written:
         held.suspected.update(open_connections(session))
 
@@ -75,6 +83,8 @@ def join_transaction(session: Session) -> None:
         return
     calls = list(held.calls)
     held.calls.clear()
+    for call in calls:
+        dropped_calls.follow(session, call.origin)
     drivers.flush(session)  # its listeners must not run in a call's context
     for call in calls:
         call.context.run(call.join, session)
@@ -108,6 +118,7 @@ class _HeldCalls:
     def __init__(self, session: Session) -> None:
         self.calls: deque[_Call] = deque()
         self._has_written = False
+        self._is_closing = False
         #: The connections that have executed more than `_READS`. They count as written if the server cannot tell.
         self.suspected: WeakSet[Connection] = WeakSet()
         event.listen(session, "before_commit", self._before_commit)
@@ -115,7 +126,7 @@ class _HeldCalls:
         event.listen(session, "after_transaction_end", self._on_transaction_end)
         event.listen(session, "after_begin", lambda _session, _transaction, connection: self._follow(connection))
         event.listen(session, "after_rollback", self._note_changes)
-        before_close(session)[__name__] = self._note_changes
+        before_close(session)[__name__] = self._before_close
         flushed = flushed_engines(session)
         for connection in open_connections(session):
             self._follow(connection)
@@ -138,6 +149,10 @@ class _HeldCalls:
                 return
         join_transaction(session)
 
+    def _before_close(self, session: Session) -> None:
+        self._is_closing = session.in_transaction()
+        self._note_changes(session)
+
     def _follow(self, connection: Connection) -> None:
         listen(connection, "before_cursor_execute", self._on_statement)
         listen(connection, "rollback", self._note_writes)
@@ -154,9 +169,13 @@ class _HeldCalls:
     def _on_transaction_end(self, _session: Session, transaction: SessionTransaction) -> None:
         if transaction.parent:
             return
+        if self._has_written and self._is_closing:
+            for call in self.calls:
+                call.origin.note_dropped()
         if self._has_written:
             self.calls.clear()
         self._has_written = False
+        self._is_closing = False
         self.suspected.clear()
 
     def _note_all(self, session: Session) -> None:

@@ -1,8 +1,8 @@
-"""Raise when closing a SQLAlchemy Session or Connection discards events that were recorded after its last commit.
+"""Raise when closing a SQLAlchemy Session or Connection discards events, and nothing else.
 
-A close is also how applications abandon a transaction. It is therefore refused only if the object has committed before,
-events are the only writes of its open transaction, and the caller is not failing already. Only such a close asks the
-server. In a handler, the server's locks are those of the whole event, so the handler's view of the connection decides.
+A close is also how applications abandon a transaction. It is therefore refused only if events are the only writes of
+the open transaction, and the caller is not failing already. Only a close with uncommitted events asks the server. In a
+handler, the server's locks are those of the whole event, so the handler's view of the connection decides.
 """
 
 from __future__ import annotations
@@ -77,8 +77,6 @@ def guard_close(caller: Any, connection: Connection, type: str, is_simulated: Ca
         is_simulated: For an event that a test has not inserted, returns whether it would be part of the transaction.
     """
     owner = drivers.unscoped(caller)
-    if not endings.has_committed(owner):
-        return
     transaction = connection.get_transaction()
     if transaction is None:  # a listener of its beginning is the caller, or a test has intercepted the event
         return
@@ -88,6 +86,8 @@ def guard_close(caller: Any, connection: Connection, type: str, is_simulated: Ca
     guard = steps.get(__name__)
     if not isinstance(guard, _Guard) or guard.transaction() is not transaction:
         guard = steps[__name__] = _Guard(transaction, type)
+        if connection.dialect.is_async:
+            endings.follow_async_caller(owner)
     if owner is not caller:
         guard.scoped = caller
     if is_simulated:
@@ -120,14 +120,14 @@ class _Guard:
         transaction = self.transaction()
         if transaction is None or not transaction.is_active:
             return
-        if self._has_request_failed or endings.is_caller_failing():
+        if self._has_request_failed or endings.is_caller_failing(transaction.connection):
             return
         if not self._discards_only_events(owner, transaction.connection):
             return
         message = (
-            f"the event or job {self._type} was recorded after the last commit of its Session or Connection, so "
-            "closing that has discarded it: record it before the commit, or commit again. To discard it on purpose, "
-            "call rollback()"
+            f"the event or job {self._type} was not committed, so closing its Session or Connection has discarded it: "
+            "call commit() after recording it, even if nothing else has changed. To discard it on purpose, call "
+            "rollback()"
         )
         if fail_attempt := getattr(transaction.connection.connection, "fail_attempt", None):  # a handler's view
             fail_attempt(message)

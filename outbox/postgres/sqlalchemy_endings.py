@@ -1,41 +1,46 @@
-"""Observe how SQLAlchemy's Sessions and Connections end their transactions, where SQLAlchemy does not report it.
+"""Observe the close of a SQLAlchemy Session or Connection, which SQLAlchemy does not report.
 
-* They do not remember a commit, and the first event may follow one. Their commits are therefore noted from the import
-  of this package. A listener on all engines would slow every statement, so the transactions' ``commit`` is wrapped.
-* An async close runs in another greenlet or task, which cannot see the exception that its caller is handling.
-* No event precedes ``close()``, so that method of a single object is wrapped.
-
-SQLAlchemy is slow to import, and many producers do not use it. Its classes are wrapped when the application imports it.
+* No event precedes ``close()``, so that method of a single object is replaced.
+* An async close runs in another greenlet, and often in another task. Neither sees the exception that its caller is
+  handling, so the async object's ``close`` passes that on.
 """
 
 from __future__ import annotations
 
-import importlib
+import asyncio
+import inspect
 import sys
 import weakref
-from collections.abc import Callable
+from collections.abc import Callable, Coroutine
+from contextlib import suppress
 from contextvars import ContextVar
-from functools import wraps
-from importlib.machinery import ModuleSpec
-from types import ModuleType
+from functools import cache, wraps
 from typing import TYPE_CHECKING, Any
+
+from outbox.postgres import drivers
 
 if TYPE_CHECKING:
     from sqlalchemy import Connection
     from sqlalchemy.orm import Session
 
-_committed: weakref.WeakSet[Session | Connection] = weakref.WeakSet()
 _is_async_caller_failing: ContextVar[bool] = ContextVar("is_async_caller_failing", default=False)
 
 
-def has_committed(owner: Session | Connection) -> bool:
-    """Return whether a transaction of this object has ever committed. A savepoint does not count."""
-    return owner in _committed
+def is_caller_failing(connection: Connection) -> bool:
+    """Return whether the code that is closing this connection, or its Session, is handling an exception."""
+    if sys.exception() is not None or _is_async_caller_failing.get():
+        return True
+    if connection.dialect.is_async:  # the caller may have bound ``close`` before it was replaced
+        from sqlalchemy.exc import MissingGreenlet
+        from sqlalchemy.util import await_only
+
+        with suppress(MissingGreenlet):
+            return await_only(_is_task_failing())
+    return False
 
 
-def is_caller_failing() -> bool:
-    """Return whether the code that is closing a Session or Connection is handling an exception."""
-    return sys.exception() is not None or _is_async_caller_failing.get()
+async def _is_task_failing() -> bool:
+    return sys.exception() is not None
 
 
 def before_close(owner: Session | Connection) -> dict[str, Callable[[Any], None]]:
@@ -62,76 +67,55 @@ class _Close:
             type(owner).close(owner)
 
 
-def _note_commits(transaction_class: Any, owner_of: Callable[[Any], Any]) -> None:
-    commit = transaction_class.commit
+def follow_async_caller(owner: Session | Connection) -> None:
+    """Let `is_caller_failing` see the caller of the AsyncSession or AsyncConnection that wraps `owner`.
 
-    @wraps(commit)
-    def commit_and_note(transaction: Any, *arguments: Any, **options: Any) -> None:
-        commit(transaction, *arguments, **options)
-        if (owner := owner_of(transaction)) is not None:
-            _committed.add(owner)
+    The end of ``async with`` calls ``close``, and awaits the result in a new task. The replacements are therefore plain
+    functions, which run in the caller.
+    """
+    from sqlalchemy.ext.asyncio import async_session
 
-    transaction_class.commit = commit_and_note
+    session: Any = owner
+    if drivers.is_sqlalchemy_connection(owner):
+        _wrap_async_connections()
+    elif (proxy := async_session(session)) is not None:
+        reference = weakref.ref(proxy)  # as in `_Close`
 
+        def close() -> Coroutine[Any, Any, None]:
+            alive = reference()
+            if alive is None:
+                return asyncio.sleep(0)
+            return _close_async(type(alive).close, alive, is_failing=sys.exception() is not None)
 
-def _note_callers_failure(method: Any) -> Any:
-    @wraps(method)
-    async def note_and_call(*arguments: Any, **options: Any) -> Any:
-        token = _is_async_caller_failing.set(is_caller_failing())
-        try:
-            return await method(*arguments, **options)
-        finally:
-            _is_async_caller_failing.reset(token)
-
-    return note_and_call
-
-
-def _wrap_core(module: ModuleType) -> None:
-    _note_commits(module.RootTransaction, lambda transaction: transaction.connection)
+        vars(proxy).setdefault("close", _marked_async(close))
 
 
-def _wrap_orm(module: ModuleType) -> None:
-    _note_commits(module.SessionTransaction, lambda transaction: None if transaction.parent else transaction.session)
+@cache
+def _wrap_async_connections() -> None:
+    """An AsyncConnection has slots, so only its class can get another ``close``."""
+    from sqlalchemy.ext.asyncio import AsyncConnection
+
+    original = AsyncConnection.close
+
+    @wraps(original)
+    def close(connection: AsyncConnection) -> Coroutine[Any, Any, None]:
+        return _close_async(original, connection, is_failing=sys.exception() is not None)
+
+    AsyncConnection.close = _marked_async(close)  # type: ignore[method-assign]  # see the docstring
 
 
-def _wrap_asyncio(module: ModuleType) -> None:
-    for owner_class in module.AsyncSession, module.AsyncConnection:
-        owner_class.close = _note_callers_failure(owner_class.close)
-        owner_class.__aexit__ = _note_callers_failure(owner_class.__aexit__)
+async def _close_async(close: Callable[[Any], Coroutine[Any, Any, None]], proxy: object, *, is_failing: bool) -> None:
+    token = _is_async_caller_failing.set(is_failing)
+    try:
+        await close(proxy)
+    finally:
+        _is_async_caller_failing.reset(token)
 
 
-_WRAPPERS = {"sqlalchemy": _wrap_core, "sqlalchemy.orm": _wrap_orm, "sqlalchemy.ext.asyncio": _wrap_asyncio}
-
-
-class _ImportHook:
-    """A finder that leaves the search to the later finders, and adds a `_WrappingLoader` to their result."""
-
-    def find_spec(self, name: str, path: Any = None, target: ModuleType | None = None) -> ModuleSpec | None:
-        if name not in _WRAPPERS or target is not None:  # a reloaded package keeps its classes
-            return None
-        for finder in sys.meta_path[sys.meta_path.index(self) + 1 :]:
-            if hasattr(finder, "find_spec") and (spec := finder.find_spec(name, path, target)):
-                spec.loader = _WrappingLoader(spec.loader)  # type: ignore[assignment]  # a proxy
-                return spec
-        return None
-
-
-class _WrappingLoader:
-    def __init__(self, loader: Any) -> None:
-        self._loader = loader
-
-    def __getattr__(self, name: str) -> Any:
-        return getattr(self._loader, name)
-
-    def exec_module(self, module: Any) -> None:
-        module.__loader__ = module.__spec__.loader = self._loader  # some tools look at its class
-        self._loader.exec_module(module)
-        _WRAPPERS[module.__name__](module)
-
-
-def install() -> None:
-    """Wrap the classes that have been imported, and arrange that for the others. Called once, by `outbox`."""
-    for name, wrap in _WRAPPERS.items():
-        if sys.modules.get(name):
-            wrap(importlib.import_module(name))  # which waits for an import in another thread
-    sys.meta_path.insert(0, _ImportHook())
+def _marked_async(function: Any) -> Any:
+    """Mocks and frameworks ask whether they must await a function's result."""
+    if sys.version_info >= (3, 12):
+        inspect.markcoroutinefunction(function)
+    else:
+        function._is_coroutine = vars(asyncio.coroutines)["_is_coroutine"]
+    return function

@@ -173,13 +173,53 @@ def _import_watched(root: Path, modules: list[str]) -> list[str]:
     return done.stdout.splitlines()
 
 
-@pytest.mark.long
-def test_importing_opens_no_socket_and_reads_no_environment() -> None:
+def _our_modules() -> list[str]:
     files = [file for package in ("outbox", "consumer") for file in (ROOT / package).rglob("*.py")]
     paths = [file.relative_to(ROOT).with_suffix("") for file in files if file.stem != "__main__"]
     modules = [".".join(path.parts).removesuffix(".__init__") for path in paths]
-    modules = [name for name in modules if not name.startswith("consumer.django.") or name.endswith(".orm")]  # an app
+    return [name for name in modules if not name.startswith("consumer.django.") or name.endswith(".orm")]  # an app
+
+
+@pytest.mark.long
+def test_importing_opens_no_socket_and_reads_no_environment() -> None:
+    modules = _our_modules()
     assert _import_watched(ROOT, modules) == [f"imported {len(modules)}"]
+
+
+#: Imports modules, and prints each place in another library or in the import system that then holds code of ours.
+_FIND_PATCHES = """
+import importlib, os, sys, types
+ours = ("outbox", "consumer", "pytest_outbox")
+folders = tuple(os.path.abspath(name) + os.sep for name in ours)
+for name in *sys.argv[1:], "sqlalchemy.orm", "sqlalchemy.ext.asyncio", "django.db.transaction", "flask":
+    importlib.import_module(name)
+from sqlalchemy import Engine, Pool
+from sqlalchemy.orm import Session
+
+def is_ours(value):
+    if type(value) in (types.MethodType, classmethod, staticmethod):
+        return is_ours(value.__func__)
+    if type(value) is types.FunctionType:  # functools.wraps copies the name of the module
+        return value.__code__.co_filename.startswith(folders)
+    kind = value if issubclass(type(value), type) else type(value)
+    return str(kind.__module__).partition(".")[0] in ours
+
+places = {"sys.meta_path": sys.meta_path, "sys.path_hooks": sys.path_hooks}
+for target in Engine, Pool, Session:
+    for event in target.dispatch._event_names:
+        places[f"{target.__name__} {event}"] = getattr(target.dispatch._for_class(target), event)
+for name, module in list(sys.modules.items()):
+    if name.partition(".")[0] not in (*ours, "__main__", "__mp_main__"):
+        for attribute, value in list(getattr(module, "__dict__", {}).items()):
+            places[f"{name}.{attribute}"] = [value, *(vars(value).values() if issubclass(type(value), type) else ())]
+print(*(place for place, values in places.items() if any(map(is_ours, values))), sep="\\n", end="")
+"""
+
+
+@pytest.mark.long
+def test_importing_patches_no_other_library() -> None:
+    command = [sys.executable, "-c", _FIND_PATCHES, "pytest_outbox", *_our_modules()]
+    assert subprocess.check_output(command, cwd=ROOT, text=True, timeout=120) == ""
 
 
 @pytest.mark.long

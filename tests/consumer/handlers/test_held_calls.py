@@ -1,20 +1,25 @@
 """A call of `delay` before a Flask request's first write shares the fate of the request's writes."""
 
 import sqlite3
-from contextlib import nullcontext, suppress
+import threading
+from contextlib import closing, nullcontext, suppress
+from http.client import HTTPConnection
 
 import flask
 import flask_sqlalchemy
 import psycopg
 import pytest
 import sqlalchemy as sa
-from sqlalchemy.orm import registry, scoped_session, sessionmaker
+from sqlalchemy.orm import Session, registry, scoped_session, sessionmaker
+from werkzeug.serving import make_server
 
 from consumer import Consumer
 from consumer.testing import eager
-from outbox import InvalidEvent, context
+from outbox import InvalidEvent, NoTransaction, context
 from outbox.envelope import decode_json
 from tests.support.drivers import dialect
+
+REFUSED = "refused"
 
 
 @registry().mapped
@@ -56,7 +61,14 @@ class Shop:
         self.app.add_url_rule("/<steps>", view_func=self.perform)
 
     def request(self, steps):
-        return self.app.test_client().get(f"/{steps}").status_code
+        """Return the response's status, or `REFUSED` if the request fails because it has dropped a call."""
+        errors = []
+        with flask.got_request_exception.connected_to(lambda _, exception: errors.append(exception), self.app):
+            try:
+                status = self.app.test_client().get(f"/{steps}").status_code
+            except NoTransaction:  # in the teardown
+                return REFUSED
+        return REFUSED if any(isinstance(error, NoTransaction) for error in errors) else status
 
     def perform(self, steps):
         for number, step in enumerate(steps.split()):
@@ -121,6 +133,12 @@ class Shop:
             self.delay()
             self.bad_update()
 
+    def delay_in_spoiled_block(self):
+        with self.session.begin_nested() if self.session().in_transaction() else self.session.begin():
+            self.delay()
+            self.spoil()
+            self.session.flush()
+
     def disconnect(self):
         backend = self.session.connection().connection.driver_connection.info.backend_pid
         self._connection.execute("SELECT pg_terminate_backend(%s, 10000)", [backend])
@@ -152,7 +170,7 @@ CASES = [
     ("lock delay", 200, [1]),
     ("lock delay commit", 200, [1]),
     ("update delay commit", 200, [1]),
-    ("update delay", 200, []),
+    ("update delay", REFUSED, []),
     ("update delay bad_read", 500, []),
     ("lock delay change abort", 409, []),
     ("read delay rollback", 200, [1]),
@@ -166,15 +184,15 @@ CASES = [
     ("change commit read delay", 200, [3]),
     ("delay commit update rollback", 200, [0]),
     ("update rollback delay", 200, [2]),
-    ("delay bad_update! delay", 200, [2]),
-    ("delay spoil commit! delay", 200, [3]),
+    ("delay bad_update! delay", REFUSED, [2]),
+    ("delay spoil commit! delay", REFUSED, [3]),
     ("read delay spoil commit", 500, []),
     ("delay orphan commit", 500, []),
     ("delay bad_update", 500, []),
     ("delay bad_block", 500, []),
     ("delay bad_savepoint", 500, []),
     ("delay change abort", 409, []),
-    ("delay delete close", 200, []),
+    ("delay delete close", REFUSED, []),
     ("delay change rollback", 200, []),
     ("read delay update abort", 409, []),
     ("read delay update rollback change commit", 200, []),
@@ -189,8 +207,27 @@ CASES = [
     ("change commit delay bad_update!", 200, [2]),
     ("change commit delay spoil flush!", 200, [2]),
     ("change commit delay spoil commit! rollback", 200, [2]),
-    ("change commit update delay", 200, []),
-    ("delay change", 200, []),
+    ("change commit update delay", REFUSED, []),
+    ("delay change", REFUSED, []),
+    ("change delay", REFUSED, []),
+    ("change delay close commit", REFUSED, []),
+    ("change delay bad_read! commit", REFUSED, []),
+    ("change delay bad_savepoint!", REFUSED, []),
+    ("change delay spoil flush!", REFUSED, []),
+    ("begin delay", REFUSED, []),
+    ("change delay abort", 409, []),
+    ("change delay close abort", 409, []),
+    ("change delay bad_read", 500, []),
+    ("change delay rollback", 200, []),
+    ("change delay commit update", 200, [1]),
+    ("change delay bad_savepoint! commit", 200, [1]),
+    ("change delay spoil commit! rollback", 200, []),
+    ("delay spoil commit! rollback", 200, []),
+    ("delay read close", 200, [0]),
+    ("delay close change rollback", 200, []),
+    ("delay_in_bad_savepoint!", 200, []),
+    ("delay_in_spoiled_block!", 200, []),
+    ("read delay_in_spoiled_block!", 200, []),
 ]
 
 
@@ -283,11 +320,75 @@ def test_lost_connection_of_a_reading_request_keeps_the_call(shop):
     assert shop.calls() == [1]
 
 
-@pytest.mark.parametrize(("steps", "calls"), [("delay change", [0]), ("delay change abort", [])])
+@pytest.mark.parametrize(("steps", "calls"), [("delay change", [0]), ("change delay", [1]), ("delay change abort", [])])
 def test_teardown_may_commit(shop, steps, calls):
     shop.app.teardown_appcontext(lambda _: "abort" in steps or shop.session.commit())
-    shop.request(steps)
+    assert shop.request(steps) != REFUSED
     assert shop.calls() == calls
+
+
+@pytest.mark.parametrize("hook", ["change", "update"])
+@pytest.mark.parametrize(("steps", "status", "calls"), [("delay", REFUSED, []), ("delay commit", 200, [0])])
+def test_uncommitted_change_before_the_view_does_not_drop_its_call_silently(shop, hook, steps, status, calls):
+    shop.app.before_request(getattr(shop, hook))
+    assert (shop.request(steps), shop.calls()) == (status, calls)
+
+
+def test_server_reports_a_dropped_call_to_the_client(shop):
+    server = make_server("127.0.0.1", 0, shop.app)
+    thread = threading.Thread(target=server.handle_request)
+    thread.start()
+    with closing(HTTPConnection("127.0.0.1", server.port, timeout=30)) as client:
+        client.request("GET", "/change%20delay")
+        status = client.getresponse().status
+    thread.join()
+    server.server_close()
+    assert status == 500
+
+
+def test_error_of_a_request_that_drops_a_call_propagates(shop):
+    shop.app.testing = True
+    with pytest.raises(sa.exc.DataError):
+        shop.request("change delay bad_read")
+
+
+def test_failed_request_is_not_refused_later_in_a_lasting_application_context(shop):
+    with shop.app.app_context():
+        assert (shop.request("change delay abort"), shop.request("read")) == (409, 200)
+
+
+def test_call_in_autocommit_mode_needs_no_commit(database_url, db):
+    shop = Shop(database_url, db, has_extension=False)
+    shop.session.configure(
+        bind=sa.create_engine(dialect(database_url), poolclass=sa.NullPool, isolation_level="AUTOCOMMIT")
+    )
+    assert (shop.request("change delay"), shop.calls()) == (200, [1])
+
+
+def test_call_may_leave_the_commit_to_an_outer_transaction(database_url, db):
+    shop = Shop(database_url, db, has_extension=False)
+    with shop.session.get_bind().begin() as connection:
+        shop.session.registry.set(Session(connection))
+        assert shop.request("change delay") == 200
+    assert shop.calls() == [1]
+
+
+def test_listener_of_the_requests_session_can_make_a_call(shop):
+    shop.listen = lambda: sa.event.listen(shop.session(), "before_commit", lambda _: shop.delay())
+    assert (shop.request("listen change commit"), shop.calls()) == (200, [2])
+
+
+def test_commit_is_noticed_if_a_function_creates_the_sessions(database_url, db):
+    engine = sa.create_engine(dialect(database_url), poolclass=sa.NullPool)
+    shop = Shop(database_url, db, has_extension=False)
+    shop.session = scoped_session(lambda: Session(engine))
+    shop.refund = Consumer("shop", queues=["work"], database=shop.session).task(type="refund")(lambda label: None)
+    assert (shop.request("change commit delay bad_update"), shop.calls()) == (500, [2])
+
+
+def test_released_savepoint_is_no_commit(shop):
+    shop.savepoint = lambda: shop.session.begin_nested().commit()
+    assert (shop.request("read savepoint delay bad_update"), shop.calls()) == (500, [])
 
 
 @pytest.mark.parametrize("steps", ["change", "bad_update! rollback"])
@@ -320,6 +421,15 @@ def test_call_in_a_streamed_response_is_recorded(shop):
 
     assert shop.app.test_client().get("/stream/").text == ""
     assert shop.calls() == [1]
+
+
+def test_streamed_response_that_drops_a_call_is_cut_off(shop):
+    @shop.app.get("/stream/")
+    def stream():
+        return flask.stream_with_context(shop.perform(steps) for steps in ["change delay"])
+
+    with pytest.raises(NoTransaction):
+        shop.app.test_client().get("/stream/").get_data()
 
 
 @pytest.mark.parametrize("steps", ["read", "change commit"])

@@ -1,10 +1,11 @@
-"""Closing a Session or a Connection raises if that discards only events which followed its last commit."""
+"""Closing a Session or a Connection raises if that discards only events."""
 
 import asyncio
 import gc
 import subprocess
 import sys
 import weakref
+from contextlib import AsyncExitStack
 from typing import Annotated
 from unittest.mock import AsyncMock
 
@@ -14,8 +15,9 @@ import flask_sqlalchemy
 import pytest
 import sqlalchemy as sa
 from fastapi.testclient import TestClient
-from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
+from sqlalchemy.ext.asyncio import AsyncConnection, AsyncSession, create_async_engine
 from sqlalchemy.orm import Session, registry, scoped_session, sessionmaker
+from starlette.background import BackgroundTask
 
 from outbox import Event, Job, NoTransaction, record, record_async
 from outbox.writer import JobWriter
@@ -34,7 +36,7 @@ def placed():
 
 
 def refused():
-    return pytest.raises(NoTransaction, match="placed was recorded after the last commit")
+    return pytest.raises(NoTransaction, match="placed was not committed")
 
 
 def perform(session, steps):
@@ -79,6 +81,10 @@ def engine(database_url):
 @pytest.mark.parametrize(
     "steps",
     [
+        "record",
+        "read record",
+        "record rollback record",
+        "savepoint release record",
         "write commit record",
         "block record",
         "write commit read record record",
@@ -99,11 +105,11 @@ def test_close_raises(engine, open_on, steps):
 @pytest.mark.parametrize(
     "steps",
     [
-        "record",
         "record write",
         "write record",
-        "record rollback record",
-        "savepoint release record",
+        "record rollback",
+        "savepoint record undo",
+        "record fail",
         "write commit record commit",
         "record commit read",
         "record commit write",
@@ -131,22 +137,21 @@ def test_session_may_abandon_changes_on_any_bind(engine, flushes):
     assert engine.pool.checkedout() == 0
 
 
-async def record_late(doing):
+async def record_only(doing):
     await doing.execute("SELECT 1")
-    await doing.commit()
     await doing.record(placed())
 
 
 @pytest.mark.parametrize("kind", ["scoped_session", "binds", "async_session", "async_scoped_session+asyncpg"])
 def test_every_kind_of_session_raises(database_url, kind):
     with refused():
-        run_on(kind, database_url, record_late)
+        run_on(kind, database_url, record_only)
 
 
 @pytest.mark.parametrize("kind", ["connection+psycopg2", "async_connection", "async_connection+asyncpg"])
 def test_every_kind_of_connection_raises(database_url, kind):
     with refused():
-        run_on(kind, database_url, record_late)
+        run_on(kind, database_url, record_only)
 
 
 def test_refused_session_is_not_left_to_the_next_request(engine):
@@ -167,13 +172,11 @@ def test_error_of_a_block_is_kept(engine, open_on):
 
 @pytest.mark.parametrize("open_on", [AsyncSession, lambda engine: engine.connect()], ids=["session", "connection"])
 @pytest.mark.parametrize("error", [LookupError, asyncio.CancelledError])
-@pytest.mark.parametrize("has_block", [True, False])
-def test_error_of_a_coroutine_is_kept(database_url, open_on, error, has_block):
+@pytest.mark.parametrize("ending", ["block", "finally", "callback"])
+def test_error_of_a_coroutine_is_kept(database_url, open_on, error, ending):
     engine = create_async_engine(dialect(database_url), poolclass=sa.NullPool)
 
     async def work(session):
-        await session.execute(WRITE)
-        await session.commit()
         await record_async(session, placed())
         if error is LookupError:
             raise LookupError
@@ -181,10 +184,14 @@ def test_error_of_a_coroutine_is_kept(database_url, open_on, error, has_block):
         await asyncio.Event().wait()
 
     async def request():
-        if has_block:
+        if ending == "block":
             async with open_on(engine) as session:
                 await work(session)
         session = await open_on(engine).__aenter__()
+        if ending == "callback":
+            async with AsyncExitStack() as stack:
+                stack.push_async_callback(session.close)
+                await work(session)
         try:
             await work(session)
         finally:
@@ -194,10 +201,36 @@ def test_error_of_a_coroutine_is_kept(database_url, open_on, error, has_block):
         asyncio.run(request())
 
 
-def test_mock_of_an_async_session_can_be_closed():
-    session = AsyncMock(spec=AsyncSession)
-    asyncio.run(session.close())
-    session.close.assert_awaited_once()
+@pytest.mark.parametrize("open_on", [AsyncSession, AsyncConnection])
+def test_async_close_is_still_recognized_as_async(database_url, open_on):
+    engine = create_async_engine(dialect(database_url))
+
+    async def request():
+        session = await open_on(engine).__aenter__()
+        await record_async(session, placed())
+        with refused():
+            await BackgroundTask(session.close)()
+        assert engine.pool.checkedout() == 0
+        await engine.dispose()
+        mock = AsyncMock(spec=open_on)
+        await mock.close()
+        mock.close.assert_awaited_once()
+
+    asyncio.run(request())
+
+
+def test_async_session_is_freed_without_the_garbage_collector(database_url):
+    async def request():
+        async with AsyncSession(create_async_engine(dialect(database_url), poolclass=sa.NullPool)) as session:
+            await record_async(session, placed())
+            await session.commit()
+        return weakref.ref(session)
+
+    gc.disable()
+    try:
+        assert asyncio.run(request())() is None
+    finally:
+        gc.enable()
 
 
 @pytest.mark.parametrize("propagates", [False, True])
@@ -208,7 +241,7 @@ def test_flask_request_keeps_its_own_error(database_url, propagates):
 
     @app.get("/<int:status>")
     def view(status):
-        perform(db.session, "write commit record")
+        perform(db.session, "read record")
         if status == 500:
             raise LookupError
         return "" if status == 200 else flask.abort(status)
@@ -244,9 +277,9 @@ def test_fastapi_request_keeps_its_own_error(engine, database_url, is_async):
         status: int, session: Annotated[object, fastapi.Depends(async_session if is_async else sync_session)]
     ):
         if is_async:
-            await session.run_sync(perform, "write commit record")
+            await session.run_sync(perform, "read record")
         else:
-            perform(session, "write commit record")
+            perform(session, "read record")
         if status != 200:
             raise LookupError if status == 500 else fastapi.HTTPException(status)
 
@@ -259,28 +292,27 @@ def test_fastapi_request_keeps_its_own_error(engine, database_url, is_async):
 
 
 FIRST_EVENT = """
-import sys
-import {}
-assert ("sqlalchemy" in sys.modules) != ("outbox" in sys.modules)
-import outbox, sqlalchemy.orm
-engine = sqlalchemy.create_engine(sys.argv[1])
-owners = [sqlalchemy.orm.Session(engine), engine.connect()]
-for owner in owners:
-    owner.begin().commit()
-for owner in owners:
-    outbox.record(owner, outbox.Event(topic="orders", type="placed", payload=None))
-    try:
-        owner.close()
-    except outbox.NoTransaction:
-        print("refused")
+import asyncio, sys
+from sqlalchemy.ext.asyncio import create_async_engine
+import outbox
+
+async def request():
+    async with create_async_engine(sys.argv[1]).connect() as connection:
+        await outbox.record_async(connection, outbox.Event(topic="orders", type="placed", payload=None))
+        raise LookupError
+
+try:
+    asyncio.run(request())
+except LookupError:
+    print("kept")
 """
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("first", ["outbox", "sqlalchemy.orm"])
-def test_first_event_of_a_process_is_guarded_in_any_order_of_imports(database_url, first):
-    command = [sys.executable, "-c", FIRST_EVENT.format(first), dialect(database_url)]
-    assert subprocess.check_output(command, cwd=ROOT, text=True).split() == ["refused"] * 2
+def test_first_async_connection_of_a_process_keeps_its_error(database_url):
+    """Its block has begun before its class is wrapped."""
+    command = [sys.executable, "-c", FIRST_EVENT, dialect(database_url)]
+    assert subprocess.check_output(command, cwd=ROOT, text=True) == "kept\n"
 
 
 def test_listener_can_record_while_the_transaction_begins(engine):

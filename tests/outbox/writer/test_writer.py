@@ -347,6 +347,8 @@ def test_every_retry_keeps_the_events_id(url: str) -> None:
             record(session, made)
             if commit:
                 session.commit()
+            else:
+                session.rollback()
     assert [row[0] for row in rows(url)] == [made.id]
 
 

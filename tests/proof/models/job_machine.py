@@ -168,6 +168,7 @@ class JobMachine(FaultMachine):
         with self.producer.engine.connect() as connection:
             connection.begin()
             self.producer.remind.using(unique=key, run_at=_time(run_at)).enqueue(connection, 1_000_000)
+            connection.rollback()
 
     @precondition(lambda self: self.job_ids)
     @rule(age=st.sampled_from([0, 0, 1, 2]))

@@ -8,6 +8,8 @@ import sqlalchemy
 from sqlalchemy.orm import Session
 from sqlalchemy.types import NullType
 
+from consumer.handlers import request_commits
+
 
 def driver_sql(statement: object, session: Session, engine: sqlalchemy.Engine) -> str | None:
     """Return the statement as the driver takes it, or None if SQLAlchemy would do more than pass it on and commit.
@@ -44,8 +46,9 @@ def _is_plain_session(session: Session, engine: sqlalchemy.Engine) -> bool:
         return False
     if events.after_rollback or events.after_soft_rollback:
         return False
+    after_begin = [listener for listener in events.after_begin if listener is not request_commits.on_begin]
     # `install_listeners` adds one to each of these.
-    return len(events.after_transaction_create) == len(events.after_begin) == len(events.before_commit) == 1
+    return len(events.after_transaction_create) == len(after_begin) == len(events.before_commit) == 1
 
 
 def _is_plain_engine(engine: sqlalchemy.Engine) -> bool:

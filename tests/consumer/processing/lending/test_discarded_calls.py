@@ -1,4 +1,4 @@
-"""A handler fails if it closes a Session with events that followed the last commit, as a direct call does."""
+"""A handler fails if it closes a Session whose only writes are events, as a direct call does."""
 
 from contextlib import nullcontext, suppress
 
@@ -47,6 +47,7 @@ def perform(app, steps):
 @pytest.mark.parametrize(
     ("steps", "fails"),
     [
+        ("read enqueue", True),
         ("write commit enqueue", True),
         ("write commit read record record", True),
         ("write commit lock record", True),
@@ -58,7 +59,7 @@ def perform(app, steps):
         ("record commit write record", False),
         ("record commit record write", False),
         ("commit record rollback read", False),
-        ("record", False),
+        ("record rollback", False),
         ("commit savepoint record undo", False),
         ("commit record fail", False),
     ],
@@ -91,11 +92,24 @@ def test_attempt_fails_although_the_handler_catches_the_error(app, bank):
 def test_handlers_own_error_is_kept(app):
     def handle(event):
         with app.Session() as session:
-            session.commit()
             follow_up.enqueue(session)
             raise Reject("invalid")
 
     assert app.run(handle) == ["dead"]
+
+
+@pytest.mark.parametrize("is_scoped", [False, True])
+@pytest.mark.parametrize("is_declared", [False, True])
+def test_failing_handler_may_leave_its_session_to_the_worker(sync_app, bank, caplog, is_scoped, is_declared):
+    database = scoped_session(sync_app.Session) if is_scoped else sync_app.Session
+
+    def declared(event, session):
+        follow_up.enqueue(session)
+        raise Reject("invalid")
+
+    handle = declared if is_declared else lambda event: declared(event, database())
+    assert run(bank, sync_app.consumer(database=database), handle) == ["dead"]
+    assert "was not committed" not in caplog.text
 
 
 def test_declared_session_is_committed(sync_app, bank):
@@ -119,10 +133,18 @@ def test_session_in_autocommit_mode_is_quiet(sync_app, bank):
 def test_async_session_fails(async_app, bank):
     async def handle(event):
         async with async_app.database() as session:
-            await session.commit()
             await follow_up.enqueue_async(session)
 
     assert run(bank, async_app.consumer(), handle) == ["retry"]
+
+
+def test_async_handlers_own_error_is_kept(async_app, bank):
+    async def handle(event):
+        async with async_app.database() as session:
+            await follow_up.enqueue_async(session)
+            raise Reject("invalid")
+
+    assert run(bank, async_app.consumer(), handle) == ["dead"]
 
 
 def test_two_binds_of_the_events_transaction_are_one_database(sync_app, bank):
