@@ -93,7 +93,8 @@ class StatusQueries:
 
     def sizes(self, connection: Connection) -> dict[str, int]:
         """Return the size in bytes of the outbox tables. Queries the file system for each partition."""
-        return relation_sizes(connection, self._sql.schema, ["outbox", "outbox_batch", "outbox_stream"])
+        tables = ["outbox", "outbox_delayed", "outbox_batch", "outbox_stream"]
+        return relation_sizes(connection, self._sql.schema, tables)
 
     def relay_count(self, connection: Connection) -> int | None:
         """Count this schema's connected relays. Every role can see their names.

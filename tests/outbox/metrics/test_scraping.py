@@ -53,7 +53,7 @@ BOUNDED = {
     "server": {"postgresql", "redis"},
     "status": {"ready", "delayed", "running", "orphaned"},
     "stream": {"payments", "accounts", "queue/mail", ""},
-    "table": {"outbox", "outbox_batch", "outbox_stream"}
+    "table": {"outbox", "outbox_delayed", "outbox_batch", "outbox_stream"}
     | {"processed_messages", "entity_versions", "message_failures", "dead_letters"},
     "topic": {"payments", "accounts", "queue/mail"},
     "version": {importlib.metadata.version("outbox-consumer")},

@@ -31,7 +31,7 @@ def test_relays_of_another_database_are_not_counted(database_url: str, empty_dat
 
 def test_sizes_cover_only_outbox_tables(harness: RelayHarness) -> None:
     harness.db.execute("CREATE TABLE public.theirs AS SELECT 1")
-    assert set(Store().status.sizes(harness.db)) == {"outbox", "outbox_batch", "outbox_stream"}
+    assert set(Store().status.sizes(harness.db)) == {"outbox", "outbox_delayed", "outbox_batch", "outbox_stream"}
 
 
 def test_only_jobs_have_run_at(harness: RelayHarness) -> None:
