@@ -76,15 +76,16 @@ class Writer:
 
         Args:
             session: A SQLAlchemy Session or Connection, or a psycopg 3, psycopg2 or Django connection. A Session is
-                flushed first, except inside its flush hooks.
+                flushed first, except inside its flush hooks. If it has written on exactly one connection, the events
+                are recorded there.
 
         Raises:
             InvalidEvent: An event is too large, two share an ID, or there are more than 1,000. Nothing was sent to the
                 database.
             NoTransaction: The connection is in autocommit mode. Nothing was sent to the database.
-            SettingsError: The database is not PostgreSQL, a Session has several databases and no default, or no schema
-                is stated and ``search_path`` selects one other than ``public``. Also, a Session has written to
-                another database; if that is not known yet, its commit raises this and rolls back.
+            SettingsError: The database is not PostgreSQL, a Session has no default database and has not written to
+                exactly one, or no schema is stated and ``search_path`` selects one other than ``public``. Also, a
+                Session writes to a second database; if that is not known yet, its commit raises this and rolls back.
             SchemaError: The schema has no outbox; the message names the command to run. As after any PostgreSQL error,
                 the transaction must be rolled back.
         """
@@ -92,11 +93,12 @@ class Writer:
         is_session = drivers.is_session(session)
         is_sqlalchemy = is_session or drivers.is_sqlalchemy_connection(session)
         owner = drivers.unscoped(session)
-        connection = connection_of(session, "record", autocommit=self._accepts_autocommit)
+        if is_session and rows:
+            connection = flush_and_guard(owner, events[0].type, autocommit=self._accepts_autocommit)
+        else:
+            connection = connection_of(session, "record", autocommit=self._accepts_autocommit)
         if not rows:
             return
-        if is_session:
-            flush_and_guard(owner, connection, events[0].type)
         self._store(session, connection, events, rows)
         if is_sqlalchemy:
             guard_close(session, connection, events[0].type)

@@ -102,7 +102,7 @@ class _CheckingWriter(JobWriter):
         if isinstance(connection, Connection) and not connection.in_transaction():
             connection.begin()  # as the INSERT would
         is_driver = connection is session and not isinstance(connection, Connection)
-        if _is_autocommit(session):
+        if _is_autocommit(connection if drivers.is_session(session) else session):
             self._call()
         elif is_driver:
             self._commits.driver_calls.follow(connection, events[0].type)

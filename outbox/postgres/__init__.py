@@ -8,7 +8,7 @@
 - `discarded`: The error for events that follow the last commit of a Session or Connection.
 - `sqlalchemy_endings`: The commits and closes that SQLAlchemy does not report.
 - `session_connections`: The connections of a Session's transaction.
-- `split_sessions`: The refusal of a Session whose event and rows are in different databases.
+- `split_sessions`: The choice of a Session's connection for an event, and the refusal of writes on another.
 - `search_path`: The refusal of a search path that makes the tables' schema ambiguous.
 - `schema`: The migration runner and revision checks.
 - `schema_files`: The tables of the schema files, as SQLAlchemy metadata.

@@ -5,6 +5,8 @@ Django's connections bind on the client by default. psycopg2 cannot do otherwise
 
 Such a connection never prepares a statement, whatever its ``prepare_threshold``, and may rely on that behind a pooler.
 These cursors do not prepare either, and need one round trip, as the connection's own do.
+
+They also replace a ``RawCursor``, which does not understand the ``%s`` placeholders of our statements.
 """
 
 from __future__ import annotations
@@ -31,9 +33,9 @@ class _AsyncCursor(psycopg.AsyncCursor[Any]):
 
 
 def binding_cursor(connection: psycopg.Connection[Any]) -> psycopg.Cursor[Any]:
-    """Return a cursor that binds on the server: the connection's own if it does, since that may trace statements."""
+    """Return a cursor that binds ``%s`` on the server: the connection's own if it does, since that may be traced."""
     cursor = connection.cursor()
-    if not isinstance(cursor, psycopg.ClientCursor):
+    if not isinstance(cursor, psycopg.ClientCursor | psycopg.RawCursor):
         return cursor
     if lend_cursor := getattr(connection, "lend_cursor", None):  # a handler's view, which must see every statement
         return lend_cursor(_Cursor)  # type: ignore[no-any-return]  # the view is in a higher layer
@@ -43,7 +45,7 @@ def binding_cursor(connection: psycopg.Connection[Any]) -> psycopg.Cursor[Any]:
 def async_binding_cursor(connection: psycopg.AsyncConnection[Any]) -> psycopg.AsyncCursor[Any]:
     """`binding_cursor` for an async connection."""
     cursor = connection.cursor()
-    if isinstance(cursor, psycopg.AsyncClientCursor):
+    if isinstance(cursor, psycopg.AsyncClientCursor | psycopg.AsyncRawCursor):
         return _AsyncCursor(connection)
     return cursor
 

@@ -14,6 +14,7 @@ import psycopg
 from psycopg.pq import TransactionStatus
 
 from outbox.errors import NoTransaction, SettingsError
+from outbox.postgres.session_connections import write_bind
 from outbox.test_runners.django_flush import extend_flush_in_tests
 from outbox.test_runners.running_test import running_test
 
@@ -125,22 +126,17 @@ def _require_transaction(connection: Any) -> None:
 
 
 def _session_connection(session: Session | scoped_session[Any], function: str) -> Connection:
-    try:
-        return session.connection()
-    except Exception as error:
-        if not is_instance(error, "sqlalchemy.exc", "UnboundExecutionError"):
-            raise
     return session.connection(bind_arguments={"bind": session_bind(session, function)})
 
 
 def session_bind(session: Session | scoped_session[Any], function: str) -> Any:
-    """Return the default bind or, if there is none, the only PostgreSQL database in ``binds``."""
+    """Return the default bind for writes or, if there is none, the only PostgreSQL database in ``binds``."""
     from sqlalchemy.exc import UnboundExecutionError
 
+    actual = unscoped(session)
     try:
-        return session.get_bind()
+        return write_bind(actual)
     except UnboundExecutionError:
-        actual = unscoped(session)
         # SQLAlchemy 2.1 made `binds` public.
         binds = set((getattr(actual, "binds", None) or getattr(actual, "_Session__binds", {})).values())
         if not binds:

@@ -4,10 +4,11 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from contextlib import suppress
+from functools import cache
 from typing import TYPE_CHECKING, Any, TypeAlias
 
 if TYPE_CHECKING:
-    from sqlalchemy import Connection, Engine, Transaction
+    from sqlalchemy import Connection, Engine, Transaction, Update
     from sqlalchemy.orm import Session
 
 #: A connection, its transaction, whether the Session commits that, and whether it closes the connection.
@@ -46,8 +47,37 @@ def flushed_engines(session: Session) -> set[Engine]:
     engines = set()
     for mapper in mappers:
         with suppress(Exception):  # a subclass may need more than the mapper, as for sharding
-            engines.add(session.get_bind(mapper).engine)
+            engines.add(_flush_bind(session, mapper=mapper).engine)
     return engines
+
+
+def write_bind(session: Session) -> Engine | Connection:
+    """Return the bind for a write that belongs to no model. A routing Session sends reads to another.
+
+    Raises:
+        UnboundExecutionError: The Session has no default bind.
+    """
+    with suppress(Exception):  # a subclass may expect a mapper with every write
+        return _flush_bind(session, clause=_any_write())
+    return session.get_bind()
+
+
+def _flush_bind(session: Session, **arguments: Any) -> Engine | Connection:
+    """Call ``get_bind`` as a flush does. The routing Session in SQLAlchemy's manual tests this flag."""
+    was_flushing = session._flushing
+    session._flushing = True
+    try:
+        return session.get_bind(**arguments)
+    finally:
+        session._flushing = was_flushing
+
+
+@cache
+def _any_write() -> Update:
+    """Return a statement that is never executed. Some routing Sessions recognize only UPDATE and DELETE as writes."""
+    from sqlalchemy import MetaData, Table
+
+    return Table("outbox", MetaData()).update()
 
 
 def listen(connection: Connection, event: str, listener: Callable[..., None]) -> None:

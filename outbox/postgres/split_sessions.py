@@ -1,6 +1,9 @@
-"""Refuse a Session that records an event on one connection and writes on another, since they commit separately.
+"""Keep a Session's events on the connection of its writes, since its connections commit separately.
 
-The decision is made just before the first of them commits, when every hook and flush has run. Only the other server
+An event goes to the only connection that has written, or else to the default one. A Session that also writes on
+another connection is refused.
+
+That decision is made just before the first of them commits, when every hook and flush has run. Only the other server
 knows of writes in text SQL or in functions, and of those before the event, so it is asked. If it cannot answer, the
 Session's flushed objects and the statements since the event decide. A Session with one connection is never checked.
 
@@ -34,7 +37,7 @@ _HAS_WRITTEN: Final = """
     )
 """
 _HAS_ROWS: Final = _HAS_WRITTEN.format("")
-_HAS_EVENTS: Final = _HAS_WRITTEN.format("AND relname = 'outbox'")
+_HAS_EVENTS: Final = _HAS_WRITTEN.format("AND relname IN ('outbox', 'outbox_delayed')")
 #: Compatible servers that report an earlier version, such as Redshift, may have no savepoints.
 _OLDEST_SERVER: Final = (9,)
 
@@ -42,22 +45,59 @@ _OLDEST_SERVER: Final = (9,)
 _guards: weakref.WeakKeyDictionary[Connection, weakref.ref[_Guard]] = weakref.WeakKeyDictionary()
 
 
-def flush_and_guard(session: Session, connection: Connection, type: str) -> None:
-    """Flush a Session that is about to record an event on `connection`, and have its commit checked.
+def flush_and_guard(session: Session, type: str, *, autocommit: bool) -> Connection:
+    """Flush a Session that is about to record an event, have its commit checked, and return the event's connection.
 
     Raises:
-        SettingsError: The Session has already saved objects on another connection.
+        NoTransaction: See `drivers.connection_of`.
+        SettingsError: The Session has already saved objects on another connection, or has neither a default database
+            nor writes in exactly one.
     """
+    connection = _default_or_only_writer(session, autocommit=autocommit)
     if session.twophase or not session.in_transaction() or not drivers.is_postgresql(connection):
         drivers.flush(session)
-        return
+        return connection
     guard = session_connections.entries(session)
     if not isinstance(guard, _Guard):
         guard = _Guard(session, connection, type)
         session_connections.replace_entries(session, guard)
     drivers.flush(session)
+    connection = guard.choose(session, connection)
     if other := guard.find_writer(suspected_only=True):
         raise guard.error(other)
+    return connection
+
+
+def _default_or_only_writer(session: Session, *, autocommit: bool) -> Connection:
+    try:
+        default: Connection = drivers.connection_of(session, "record", autocommit=autocommit)
+    except SettingsError:
+        drivers.flush(session)
+        if writer := _only_writer(session, session_connections.open_connections(session)):
+            return _joined(session, writer)
+        raise
+    return default
+
+
+def _only_writer(session: Session, connections: set[Connection]) -> Connection | None:
+    """Return the connection on which the Session has written, if the servers report exactly one.
+
+    A transaction that the Session has only joined, such as a test's, may have the writes of other Sessions.
+    """
+    entries = session_connections.entries(session)
+    flushed = session_connections.flushed_engines(session)
+    candidates = [
+        each for each in connections if session_connections.ends_transaction(entries[each]) or each.engine in flushed
+    ]
+    writers = [each for each in candidates if _has_rows(each)]
+    if len(writers) == 1:
+        return writers[0]
+    return None
+
+
+def _joined(session: Session, connection: Connection) -> Connection:
+    """Return one of the Session's connections, on which it has then begun any savepoint that is open."""
+    return session.connection(bind_arguments={"bind": connection})
 
 
 class _Guard(dict[Any, Any]):
@@ -65,7 +105,10 @@ class _Guard(dict[Any, Any]):
 
     def __init__(self, session: Session, connection: Connection, type: str) -> None:
         super().__init__(session_connections.entries(session))
+        self._default = connection
+        #: The connection of the events.
         self._connection = connection
+        self._has_chosen = False
         self._type = type
         self._is_checked = False
         #: The connections on which SQLAlchemy is known to have written.
@@ -91,6 +134,27 @@ class _Guard(dict[Any, Any]):
             session_connections.listen(connection, "commit", _before_commit)
             session_connections.listen(connection, "after_cursor_execute", _after_execute)
         _guards[connection] = weakref.ref(self)
+
+    def choose(self, session: Session, default: Connection) -> Connection:
+        """Return the connection for an event. The transaction's first event decides whether to leave the default."""
+        if not self._has_chosen:
+            self._has_chosen = True
+            self._connection = self._other_writer(session) or self._default
+        if default is self._default and default is not self._connection:
+            return _joined(session, self._connection)
+        return default
+
+    def _other_writer(self, session: Session) -> Connection | None:
+        """Return the only connection that has written, unless that is the default one."""
+        others = self._others()
+        if not others or not _can_commit(self._default):
+            return None
+        if self._default.engine in session_connections.flushed_engines(session):  # saves asking the servers
+            return None
+        writer = _only_writer(session, others)
+        if writer and _has_rows(self._default) is False:
+            return writer
+        return None
 
     def find_writer(self, *, suspected_only: bool = False) -> Connection | None:
         """Return a connection other than the event's whose transaction has written."""
@@ -134,7 +198,7 @@ class _Guard(dict[Any, Any]):
             f"the event or job {self._type} would be recorded in database {self._connection.engine.url.database!r}, "
             f"but its Session has written to database {other.engine.url.database!r} on another connection, so either "
             "could commit without the other; flush, and pass the connection of the event's row to record or "
-            "enqueue: session.connection(bind_arguments={'mapper': YourModel})"
+            "enqueue: session.connection(bind_arguments={'bind': your_engine})"
         )
 
 

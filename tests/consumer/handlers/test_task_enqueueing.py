@@ -225,13 +225,13 @@ def test_delay_after_a_failed_statement_commits_alone(site, db):
     assert count(db) == 1
 
 
-def test_delay_refuses_changes_on_another_bind(site, database_url, db):
+def test_delay_follows_the_changes_to_another_bind(site, database_url, db):
     _, _, User = site
     default, other = (sa.create_engine(dialect(database_url), poolclass=sa.NullPool) for _ in range(2))
     scoped = scoped_session(sessionmaker(default, binds={User: other}))
     scoped.add(User())
-    with pytest.raises(SettingsError, match="another connection"):
-        mail_task(scoped).delay(1)
+    mail_task(scoped).delay(1)
+    assert scoped.scalar(sa.text("SELECT count(*) FROM outbox"), bind_arguments={"bind": other}) == 1
     scoped.rollback()
     assert count(db) == 0
 

@@ -71,6 +71,20 @@ def test_only_due_events_are_released_in_the_order_of_their_times(site):
     assert (site.ids(), site.ids("other"), site.waiting()) == (first + second, other, 2)
 
 
+@pytest.mark.long
+def test_id_that_is_recorded_again_without_a_delay_is_published_at_once_and_applied_once(site):
+    site.make_tables()
+    relay = site.relay()
+    [event_id] = site.delay(key="delayed")
+    site.write(id=uuid.UUID(event_id), key="immediate")
+    a_second_later(relay)
+    assert (consume(site), site.waiting()) == ({event_id: 1}, 1)
+    site.make_due()
+    a_second_later(relay)
+    assert [entry["subject"] for entry in site.entries()] == ["immediate", "delayed"]
+    assert consume(site) == {event_id: 1}
+
+
 def test_next_check_is_at_the_due_time(site, monkeypatch):
     monkeypatch.setattr("outbox.relay.delayed_events._CHECK_SECONDS", 86_400)
     relay = site.relay()

@@ -10,12 +10,13 @@ import uuid
 from pathlib import Path
 from typing import Any
 
+import psycopg
 import pytest
 import sqlalchemy as sa
 from sqlalchemy.orm import Session, object_session
 from sqlalchemy.pool import NullPool
 
-from outbox import InvalidEvent, NoTransaction, SchemaError, SettingsError, Writer, record
+from outbox import InvalidEvent, NoTransaction, SchemaError, SettingsError, Writer, record, record_async
 from outbox.migrate import migrate
 from tests.support.drivers import EVERY_KIND, Doing, dialect, on_every_kind, opened, opened_async, run_on
 from tests.support.paths import ROOT
@@ -72,6 +73,19 @@ def test_migrate_on_psycopg2(empty_database_url: str, kind: str) -> None:
         record(handle, event())
         handle.commit()
     assert len(rows(empty_database_url)) == 1
+
+
+def test_connection_with_raw_cursors(url: str) -> None:
+    async def record_on_async_connection() -> None:
+        async with await psycopg.AsyncConnection.connect(url, cursor_factory=psycopg.AsyncRawCursor) as connection:
+            await record_async(connection, event())
+
+    with psycopg.connect(url, cursor_factory=psycopg.RawCursor) as connection:
+        migrate(connection, "outbox")
+        record(connection, event())
+        assert connection.execute("SELECT $1::int", [1]).fetchone() == (1,)
+    asyncio.run(record_on_async_connection())
+    assert len(rows(url)) == 2
 
 
 # --- Session(binds=…) ----------------------------------------------------------------------------------------------

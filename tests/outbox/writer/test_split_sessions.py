@@ -1,16 +1,18 @@
-"""A Session that writes to another database than the one that receives its event is refused, and commits nothing."""
+"""A Session records in the only database that it has written. If it writes to a second one, it commits nothing."""
 
 import asyncio
 import gc
 import secrets
 import weakref
 from contextlib import contextmanager
+from datetime import timedelta
 
 import pytest
 import sqlalchemy as sa
 from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
-from sqlalchemy.orm import DeclarativeBase, Mapped, Session, mapped_column
+from sqlalchemy.orm import DeclarativeBase, Mapped, Session, mapped_column, scoped_session, sessionmaker
 
+from consumer import first_time
 from outbox import Event, SettingsError, record, record_async
 from outbox.embedded import postgres_servers
 from outbox.writer import JobWriter
@@ -30,8 +32,8 @@ class Order(Base):
     id: Mapped[int] = mapped_column(primary_key=True)
 
 
-def placed():
-    return Event(topic="orders", type="order.placed", payload={})
+def placed(**fields):
+    return Event(topic="orders", type="order.placed", payload={}, **fields)
 
 
 def sql(statement):
@@ -68,6 +70,14 @@ def read(session):
 
 def place(session):
     record(session, placed())
+
+
+def place_later(session):
+    record(session, placed(run_at=timedelta(hours=1)))
+
+
+def write_to_default(session):
+    session.execute(sa.text("UPDATE outbox_epoch SET epoch = epoch"))
 
 
 def commit(session, *steps):
@@ -116,7 +126,7 @@ def shop(_shop):
 @pytest.fixture
 def main(_main):
     with _main.begin() as connection:
-        connection.exec_driver_sql("DELETE FROM outbox")
+        connection.exec_driver_sql("DELETE FROM outbox; DELETE FROM outbox_delayed")
     return _main
 
 
@@ -141,11 +151,7 @@ def statements_of(engine, **options):
     return variant, executed
 
 
-# --- refused -------------------------------------------------------------------------------------------------------
-
-
-@pytest.mark.parametrize("event_first", [False, True])
-@pytest.mark.parametrize(
+every_write = pytest.mark.parametrize(
     "write",
     [
         add,
@@ -156,8 +162,96 @@ def statements_of(engine, **options):
         sql("SELECT add_order()"),
     ],
 )
+
+
+# --- recorded with the row -----------------------------------------------------------------------------------------
+
+
+@every_write
+@pytest.mark.parametrize("has_default", [True, False])
+def test_events_follow_the_only_write(main, shop, saved, write, has_default):
+    with Session(main if has_default else None, binds={Order: shop, sa.table("other"): main}) as session:
+        session.execute(sa.select(1), bind_arguments={"bind": main})
+        commit(session, write, place, place)
+    assert (*saved(), count(shop, "outbox")) == (0, 1, 2)
+
+
+def test_event_that_follows_a_write_is_rolled_back_with_its_savepoint(session, shop, saved):
+    add_and_flush(session)
+    with session.begin_nested() as savepoint:
+        place(session)
+        savepoint.rollback()
+    session.commit()
+    assert (*saved(), count(shop, "outbox")) == (0, 1, 0)
+
+
+@pytest.mark.parametrize("hook", ["before_commit", "after_flush", "after_flush_postexec"])
+def test_event_from_a_hook_follows_the_write(session, shop, saved, hook):
+    sa.event.listen(session, hook, lambda *_: place(session))
+    commit(session, add)
+    assert (*saved(), count(shop, "outbox")) == (0, 1, 1)
+
+
+def test_earlier_writes_in_a_joined_transaction_do_not_attract_the_event(main, shop, saved):
+    with main.begin() as default, shop.begin() as other:
+        other.execute(sa.insert(Order))
+        commit(Session(default, binds={Order: other}), read, place)
+    assert saved() == (1, 1)
+
+
+@pytest.mark.parametrize(
+    "is_write",
+    [
+        lambda session, _: session._flushing,
+        lambda _, clause: getattr(clause, "is_dml", False),
+    ],
+    ids=["flush", "statement"],
+)
+@pytest.mark.parametrize("replica_options", [{"postgresql_readonly": True}, {"isolation_level": "AUTOCOMMIT"}])
+def test_routing_session_uses_its_primary_before_any_write(main, shop, is_write, replica_options):
+    replica = main.execution_options(**replica_options)
+
+    class Routing(Session):
+        def get_bind(self, mapper=None, clause=None):
+            return shop if is_write(self, clause) else replica
+
+    session = scoped_session(sessionmaker(class_=Routing))
+    key = secrets.token_hex()
+    for is_new in (True, False):
+        session.execute(sa.select(1))
+        assert first_time(session, "orders", key) is is_new
+        place(session)
+        JobWriter().record(session, placed())
+        session.commit()
+    session.remove()
+    assert (count(main, "outbox"), count(shop, "outbox")) == (0, 4)
+
+
+def test_session_that_routes_every_write_by_its_model_uses_its_default(main, shop, saved):
+    class Routing(Session):
+        def get_bind(self, mapper=None, clause=None):
+            return {Order: shop}[mapper.class_] if self._flushing else main
+
+    with Routing() as session:
+        commit(session, place)
+    assert saved() == (1, 0)
+
+
+def test_key_stays_in_the_default_database_after_a_write_elsewhere(session):
+    key = secrets.token_hex()
+    assert first_time(session, "orders", key)
+    commit(session)
+    add_and_flush(session)
+    assert not first_time(session, "orders", key)
+
+
+# --- refused -------------------------------------------------------------------------------------------------------
+
+
+@every_write
+@pytest.mark.parametrize("event_first", [False, True])
 def test_write_to_another_database_is_refused(session, main, shop, saved, write, event_first):
-    steps = (place, write) if event_first else (write, place)
+    steps = (place, write) if event_first else (write_to_default, write, place)
     with pytest.raises(SettingsError) as refused:
         commit(session, *steps)
     for name in ("order.placed", main.url.database, shop.url.database):
@@ -169,7 +263,22 @@ def test_write_to_another_database_is_refused(session, main, shop, saved, write,
     assert saved() == (0, 1)
 
 
+def test_delayed_event_does_not_commit_without_its_row(session, main, shop):
+    with pytest.raises(SettingsError):
+        commit(session, place_later, add)
+    session.rollback()
+    assert (count(main, "outbox_delayed"), count(shop, "orders")) == (0, 0)
+
+
+def test_write_to_the_default_database_after_an_event_elsewhere_is_refused(session, shop, saved):
+    with pytest.raises(SettingsError):
+        commit(session, add, place, write_to_default)
+    session.rollback()
+    assert (*saved(), count(shop, "outbox")) == (0, 0, 0)
+
+
 def test_record_itself_refuses_saved_objects(session):
+    write_to_default(session)
     order = Order()
     session.add(order)
     session.flush()
@@ -201,7 +310,7 @@ def test_second_commit_saves_nothing(session, saved):
 def test_event_from_a_hook_of_the_commit_is_refused(session, saved, hook):
     sa.event.listen(session, hook, lambda *_: place(session))
     with pytest.raises(SettingsError):
-        commit(session, add)
+        commit(session, write_to_default, add)
     session.close()
     assert saved() == (0, 0)
 
@@ -309,9 +418,10 @@ def test_failed_read_elsewhere_does_not_prevent_the_commit(session, saved):
     assert saved() == (1, 0)
 
 
-def test_event_that_was_rolled_back_does_not_count(session, saved):
+@pytest.mark.parametrize("step", [place, place_later])
+def test_event_that_was_rolled_back_does_not_count(session, saved, step):
     with session.begin_nested() as savepoint:
-        place(session)
+        step(session)
         savepoint.rollback()
     commit(session, add)
     assert saved() == (0, 1)
@@ -365,15 +475,19 @@ def test_session_with_one_connection_sends_only_the_insert(main, shop):
     assert (len(on_default), on_other) == (1, [])
 
 
-def test_database_that_is_read_is_asked_only_at_the_commit(main, shop):
-    other, statements = statements_of(shop)
-    with Session(main, binds={Order: other}) as session:
-        read(session)
+@pytest.mark.parametrize(("has_saved", "before_commit"), [(True, 1), (False, 3)])
+def test_database_that_is_read_is_asked_early_only_if_no_object_was_saved(main, shop, has_saved, before_commit):
+    other, statements = statements_of(main)
+    order = Order()
+    with Session(shop) as session:
+        session.execute(sa.select(1), bind_arguments={"bind": other})
+        if has_saved:
+            session.add(order)
         place(session)
         place(session)
-        assert len(statements) == 1
+        assert len(statements) == before_commit
         session.commit()
-    assert len(statements) == 3
+    assert len(statements) == before_commit + 2
 
 
 def test_connection_in_autocommit_mode_is_not_asked(main, shop):
