@@ -11,7 +11,6 @@ import uuid
 from typing import TYPE_CHECKING, Any, Final
 
 import psycopg
-from psycopg.rows import tuple_row
 from sqlalchemy import Connection, Uuid, bindparam, text
 
 from consumer import ledger
@@ -21,6 +20,7 @@ from outbox.envelope.context import current_context
 from outbox.envelope.validation import key_text
 from outbox.errors import InvalidKey
 from outbox.postgres import drivers
+from outbox.postgres.binding import async_binding_cursor, binding_cursor
 from outbox.postgres.schema import MissingTablesTranslator
 from outbox.settings.application import stated_schema
 from outbox.test_runners.running_test import running_test
@@ -113,7 +113,7 @@ async def first_time_async(
 
 def _yields_row(connection: Any, statement: str, arguments: dict[str, Any]) -> bool:
     if isinstance(connection, psycopg.Connection):
-        return connection.cursor(row_factory=tuple_row).execute(statement, arguments).fetchone() is not None
+        return binding_cursor(connection).execute(statement, arguments).fetchone() is not None
     if not isinstance(connection, Connection):
         with connection.cursor() as cursor:
             cursor.execute(statement, arguments)
@@ -128,7 +128,7 @@ def _yields_row(connection: Any, statement: str, arguments: dict[str, Any]) -> b
 
 async def _yields_row_async(connection: Any, statement: str, arguments: dict[str, Any]) -> bool:
     if isinstance(connection, psycopg.AsyncConnection):
-        cursor = await connection.cursor(row_factory=tuple_row).execute(statement, arguments)
+        cursor = await async_binding_cursor(connection).execute(statement, arguments)
         return await cursor.fetchone() is not None
     numbered = statement % {"name": "$1", "id": "$2::text::uuid", "tenant": "$3"}
     return await connection.fetchrow(numbered, *arguments.values()) is not None

@@ -13,9 +13,11 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from contextlib import contextmanager
+from functools import partial
 from typing import Any, Self
 
 import psycopg
+from psycopg.rows import tuple_row
 
 
 class _Cursor(psycopg.Cursor[Any]):
@@ -33,20 +35,21 @@ class _AsyncCursor(psycopg.AsyncCursor[Any]):
 
 
 def binding_cursor(connection: psycopg.Connection[Any]) -> psycopg.Cursor[Any]:
-    """Return a cursor that binds ``%s`` on the server: the connection's own if it does, since that may be traced."""
-    cursor = connection.cursor()
+    """Return a cursor of tuples that binds ``%s`` on the server: if possible the connection's, which may be traced."""
+    cursor = connection.cursor(row_factory=tuple_row)
     if not isinstance(cursor, psycopg.ClientCursor | psycopg.RawCursor):
         return cursor
     if lend_cursor := getattr(connection, "lend_cursor", None):  # a handler's view, which must see every statement
-        return lend_cursor(_Cursor)  # type: ignore[no-any-return]  # the view is in a higher layer
-    return _Cursor(connection)
+        lent: psycopg.Cursor[Any] = lend_cursor(partial(_Cursor, row_factory=tuple_row))
+        return lent
+    return _Cursor(connection, row_factory=tuple_row)
 
 
 def async_binding_cursor(connection: psycopg.AsyncConnection[Any]) -> psycopg.AsyncCursor[Any]:
     """`binding_cursor` for an async connection."""
-    cursor = connection.cursor()
+    cursor = connection.cursor(row_factory=tuple_row)
     if isinstance(cursor, psycopg.AsyncClientCursor | psycopg.AsyncRawCursor):
-        return _AsyncCursor(connection)
+        return _AsyncCursor(connection, row_factory=tuple_row)
     return cursor
 
 

@@ -49,9 +49,9 @@ class LentConnection(View):
         is_named = bool(arguments or options.get("name") or options.get("server_side"))
         return LentCursor(self, self._real.cursor(*arguments, **options), is_named=is_named)
 
-    def lend_cursor(self, cursor_class: type[psycopg.Cursor[Any]]) -> LentCursor:
+    def lend_cursor(self, create: Callable[[Any], psycopg.Cursor[Any]]) -> LentCursor:
         """Return a cursor of another class than the connection's; see `outbox.postgres.binding`."""
-        return LentCursor(self, cursor_class(self._real), is_named=False)
+        return LentCursor(self, create(self._real), is_named=False)
 
     @property
     def connection(self) -> Self:

@@ -279,7 +279,7 @@ class SilentDriver(sqlite3.Connection):
         ("find delay change commit", 200, [1]),
         ("delay purge abort", 409, []),
         ("visit flush delay abort", 409, []),
-        ("delay visit commit", 500, []),
+        ("delay change visit commit", 500, []),
     ],
 )
 def test_call_follows_the_writes_to_a_second_database(database_url, db, kind, steps, status, calls):

@@ -16,6 +16,7 @@ import sqlalchemy as sa
 from sqlalchemy.orm import Session, object_session
 from sqlalchemy.pool import NullPool
 
+from consumer import first_time, first_time_async
 from outbox import InvalidEvent, NoTransaction, SchemaError, SettingsError, Writer, record, record_async
 from outbox.migrate import migrate
 from tests.support.drivers import EVERY_KIND, Doing, dialect, on_every_kind, opened, opened_async, run_on
@@ -76,13 +77,17 @@ def test_migrate_on_psycopg2(empty_database_url: str, kind: str) -> None:
 
 
 def test_connection_with_raw_cursors(url: str) -> None:
+    key = uuid.uuid4()
+
     async def record_on_async_connection() -> None:
         async with await psycopg.AsyncConnection.connect(url, cursor_factory=psycopg.AsyncRawCursor) as connection:
             await record_async(connection, event())
+            assert not await first_time_async(connection, "orders", key)
 
     with psycopg.connect(url, cursor_factory=psycopg.RawCursor) as connection:
         migrate(connection, "outbox")
         record(connection, event())
+        assert first_time(connection, "orders", key)
         assert connection.execute("SELECT $1::int", [1]).fetchone() == (1,)
     asyncio.run(record_on_async_connection())
     assert len(rows(url)) == 2
