@@ -6,7 +6,7 @@
 - `poolers`: Detection of connection poolers.
 - `drivers`: Access to the caller's transaction.
 - `discarded`: The error for events that follow the last commit of a Session or Connection.
-- `sqlalchemy_endings`: The commits and closes that SQLAlchemy does not report.
+- `sqlalchemy_endings`: The closes that SQLAlchemy does not report.
 - `session_connections`: The connections of a Session's transaction.
 - `split_sessions`: The choice of a Session's connection for an event, and the refusal of writes on another.
 - `search_path`: The refusal of a search path that makes the tables' schema ambiguous.
