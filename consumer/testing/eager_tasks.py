@@ -23,6 +23,7 @@ from consumer.handlers.enqueueing import running_loop
 from consumer.processing.calls.wrapper import refuse_unrecorded
 from consumer.processing.django_support import requests as django_requests
 from consumer.testing.driver_calls import DriverCalls
+from consumer.testing.eager_chains import chain_of
 from consumer.testing.events import envelope
 from outbox.envelope import Event, Job
 from outbox.envelope.context import RestoredContext, with_context
@@ -43,6 +44,8 @@ def eager() -> Iterator[None]:
 
     Its arguments and its context pass as they do to a worker, and its exceptions propagate. Retries,
     timeouts, ``run_at``, ``expires``, ``unique`` and the ``around`` wrapper do not apply.
+
+    A task's call of itself runs after the running call has ended. An endless chain of them raises `HandlerMisuse`.
     """
     with ExitStack() as cleanup:
         mode = _EagerMode(cleanup)
@@ -200,25 +203,39 @@ class _Commits:
 
 
 def _call(task: tasks.Task[..., Any], job: Job, database: object) -> None:
+    with chain_of(task.handler, job) as chain:
+        for each in chain:
+            with chain.deferring_errors():
+                _call_once(task, each, database)
+
+
+async def _call_async(task: tasks.Task[..., Any], job: Job, database: object) -> None:
+    with chain_of(task.handler, job) as chain:
+        for each in chain:
+            with chain.deferring_errors():
+                await _call_once_async(task, each, database)
+
+
+def _call_once(task: tasks.Task[..., Any], job: Job, database: object) -> None:
     if not inspect.iscoroutinefunction(task.handler):
         with RestoredContext(job.headers), _own_session(database):
             returned = task.handler(task.arguments.typed(envelope(job)))
         refuse_unrecorded(returned)
     elif running_loop():  # the caller blocks its own loop
         with ThreadPoolExecutor(1) as thread:
-            thread.submit(copy_context().run, _call, task, job, database).result()
+            thread.submit(copy_context().run, _call_once, task, job, database).result()
     else:
         with _own_session(database):
-            _to_sync(_call_async)(task, job, database)
+            _to_sync(_call_once_async)(task, job, database)
 
 
-async def _call_async(task: tasks.Task[..., Any], job: Job, database: object) -> None:
+async def _call_once_async(task: tasks.Task[..., Any], job: Job, database: object) -> None:
     if inspect.iscoroutinefunction(task.handler):
         with RestoredContext(job.headers):
             returned = await task.handler(task.arguments.typed(envelope(job)))
         refuse_unrecorded(returned)
     else:  # as in a worker, no event loop runs in its thread
-        await asyncio.to_thread(_call, task, job, database)
+        await asyncio.to_thread(_call_once, task, job, database)
 
 
 @contextmanager
