@@ -17,7 +17,6 @@ from contextlib import AbstractContextManager, suppress
 from contextvars import ContextVar, Token, copy_context
 from typing import Any, Final, NamedTuple, TypeVar, overload
 
-from outbox.envelope.blocks import Block
 from outbox.envelope.events import Event
 from outbox.envelope.validation import JOB_HEADERS, MAX_HEADERS, check_header, key_text
 from outbox.errors import InvalidEvent, SettingsError
@@ -40,7 +39,7 @@ class _State(NamedTuple):
     #: Whether the request's middleware keeps this context from the server, so that no later request can start in it.
     isolated: bool = False
     #: The innermost `bind` block.
-    innermost: Block | None = None
+    innermost: _Binding | None = None
 
 
 _EMPTY: Final = _State(None, {})
@@ -194,17 +193,19 @@ class _Binding:
     def __init__(self, values: Mapping[str, str | None]) -> None:
         self._values = values
         self._token: Token[_State] | None = None
+        #: The thread that has opened the block, until it ends. A copy of the context can outlive the block.
+        self.thread: int | None = None
 
     def __enter__(self) -> None:
         if self._token is not None:
             raise SettingsError("the result of context.bind serves one block; call bind again for each")
         state = _visible_state()
-        self._block = Block(sys._getframe(1))
-        self._token = _state.set(_State(state.request, {**state.blocks, **self._values}, state.isolated, self._block))
+        self.thread = threading.get_ident()
+        self._token = _state.set(_State(state.request, {**state.blocks, **self._values}, state.isolated, self))
 
     def __exit__(self, *_: object) -> None:
         assert self._token is not None
-        self._block.end()
+        self.thread = None
         try:
             _state.reset(self._token)
         except ValueError:
@@ -259,11 +260,12 @@ class SeparateContext:
     def is_isolated(self) -> bool:
         return self._state.isolated
 
-    def block_arguments(self) -> list[object]:
-        """Return the arguments of the function that opened the innermost `bind` block, if that block is still open."""
+    @property
+    def binding_thread(self) -> int | None:
+        """The thread that has opened the innermost `bind` block, if that block is still open."""
         if self._state.innermost is None:
-            return []
-        return self._state.innermost.arguments()
+            return None
+        return self._state.innermost.thread
 
     def run(self, function: Callable[..., _T], *arguments: object) -> _T:
         token = _state.set(self._state)

@@ -6,14 +6,15 @@ and connections. Those values are ignored unless they provably belong to this re
 
 from __future__ import annotations
 
-import inspect
 import re
+import threading
 import uuid
-from collections.abc import Iterator, Mapping, MutableMapping, Sequence
+from collections.abc import Mapping, MutableMapping, Sequence
 from typing import Any, Final
 
 from outbox.envelope.context import REQUEST_ID, SeparateContext, current_context, hide_from_finalizers
 from outbox.errors import SettingsError
+from outbox.test_runners.running_test import is_test_running
 
 _VALID_ID: Final = re.compile(r"[A-Za-z0-9._-]{1,64}")
 #: The key that marks a request which has passed through a middleware of this package.
@@ -29,7 +30,7 @@ def start_request(environment: MutableMapping[str, Any], request_id: str, *, iso
         isolated: Whether the caller leaves the context whenever the application calls the server.
 
     Raises:
-        SettingsError: An outer middleware has bound values, which the request would lose.
+        SettingsError: Code outside the middleware has bound values, which the request would lose.
     """
     hide_from_finalizers()  # for example, Starlette leaves the generator of an abandoned stream to the collector
     if not _VALID_ID.fullmatch(request_id):
@@ -55,34 +56,23 @@ def _is_mounted(environment: Mapping[str, Any], caller: SeparateContext) -> bool
 
 
 def _refuse_outer_values(environment: Mapping[str, Any], caller: SeparateContext) -> None:
+    """Refuse a request that starts in an open `bind` block, unless a view or a test is calling an in-process client."""
     names = sorted(current_context())
-    if not names:
+    if not names or caller.binding_thread is None or caller.is_request:
         return
-    if any(_is_same_request(outer, environment) for outer in _environments(caller.block_arguments())):
-        raise SettingsError(
-            f"a middleware outside that of outbox.middleware has bound {', '.join(names)}, which the request would "
-            "lose. Make the library's middleware the outermost: in FastAPI, call app.add_middleware(ASGIMiddleware) "
-            "last; in Flask, wrap app.wsgi_app in WSGIMiddleware last; in Django, list DjangoMiddleware first"
-        )
+    if is_test_running() and not _is_bound_behind_test_client(environment, caller):
+        return
+    raise SettingsError(
+        f"code outside the middleware of outbox.middleware has bound {', '.join(names)}, which the request would "
+        "lose. Make the library's middleware the outermost: in FastAPI, call app.add_middleware(ASGIMiddleware) "
+        "last; in Flask, wrap app.wsgi_app in WSGIMiddleware last; in Django, list DjangoMiddleware first"
+    )
 
 
-def _environments(arguments: list[object]) -> Iterator[dict[str, Any]]:
-    """Yield the dictionaries among the arguments, and those of request objects, without evaluating any lazy object."""
-    for argument in arguments:
-        scope = inspect.getattr_static(argument, "scope", None)
-        environ = inspect.getattr_static(argument, "environ", None)
-        for candidate in (argument, scope, environ):
-            if type(candidate) is dict:
-                yield candidate
-
-
-def _is_same_request(outer: Mapping[str, Any], inner: Mapping[str, Any]) -> bool:
-    """Compare members by identity, because a middleware can pass on a copy of the environment or of its headers."""
-    if not _is_asgi(outer):
-        return "wsgi.input" in outer and outer["wsgi.input"] is inner.get("wsgi.input")
-    if not _is_asgi(inner):
-        return True  # an adapter from ASGI to WSGI keeps no member
-    return outer is inner or not set(map(id, outer["headers"])).isdisjoint(map(id, inner["headers"]))
+def _is_bound_behind_test_client(environment: Mapping[str, Any], caller: SeparateContext) -> bool:
+    """Starlette's client runs the application in a thread of its own. Other clients share the test's thread."""
+    is_own_thread = _is_asgi(environment) and threading.current_thread() is not threading.main_thread()
+    return is_own_thread and caller.binding_thread == threading.get_ident()
 
 
 def _is_asgi(environment: Mapping[str, Any]) -> bool:

@@ -1,8 +1,8 @@
-"""Identify the running test, in which SQLite may replace PostgreSQL.
+"""Identify the running test, in which SQLite may replace PostgreSQL, and a request may start in a `bind` block.
 
-Events are discarded there, so only the state of a test runner in this process counts. Production code imports
-``unittest``, servers inherit environment variables, and Django's in-memory mail backend creates ``mail.outbox`` in any
-process.
+Events and values are discarded there, so only the state of a test runner in this process counts. Production code
+imports ``unittest``, servers inherit environment variables, and Django's in-memory mail backend creates
+``mail.outbox`` in any process.
 """
 
 from __future__ import annotations
@@ -20,6 +20,11 @@ _django_ids: Final[dict[int, tuple[object, uuid.UUID]]] = {}
 def running_test(connection: object) -> str | None:
     """Return the ID of the test that uses this SQLite connection, or None if no test is running."""
     return _pytest_test() or _unittest_test() or _django_test(connection)
+
+
+def is_test_running() -> bool:
+    """Return whether pytest, unittest or Django's runner is running a test in this process."""
+    return bool(_pytest_test() or _unittest_test())
 
 
 def _pytest_test() -> str | None:

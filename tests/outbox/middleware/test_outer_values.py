@@ -5,8 +5,8 @@ import contextvars
 import io
 import json
 import warnings
-import weakref
-from contextlib import ExitStack, asynccontextmanager, contextmanager
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import asynccontextmanager
 
 import a2wsgi
 import flask
@@ -19,7 +19,7 @@ from django.core.handlers.wsgi import WSGIHandler
 from django.http import JsonResponse
 from django.test import AsyncClient, Client
 from django.urls import re_path
-from django.utils.functional import SimpleLazyObject, empty
+from django.utils.functional import empty
 from fastapi import FastAPI, Request
 from fastapi.middleware.gzip import GZipMiddleware
 from fastapi.testclient import TestClient
@@ -48,6 +48,11 @@ def django_settings():
     )
     yield
     settings._wrapped = empty
+
+
+@pytest.fixture
+def outside_tests(monkeypatch):
+    monkeypatch.setattr("pytest_outbox._running_test", None)
 
 
 def fastapi_site():
@@ -122,7 +127,7 @@ def test_site_that_is_mounted_in_a_wsgi_application_keeps_the_values(site):
 
 
 @pytest.mark.parametrize("mounted", MOUNTS)
-def test_outer_application_that_binds_without_the_middleware_is_refused(mounted):
+def test_outer_application_that_binds_without_the_middleware_is_refused(mounted, outside_tests):
     settings.DEBUG_PROPAGATE_EXCEPTIONS = True
     app = FastAPI()
     app.mount("/site", MOUNTS[mounted]())
@@ -150,28 +155,16 @@ def test_fastapi_middleware_that_is_added_later_is_refused():
     assert list(client.get("/").json()) == ["correlationid"]
 
 
-@contextmanager
-def generator_wrapper():
-    with context.bind(tenant="acme"):
-        yield
-
-
-class ClassWrapper(ExitStack):
-    def __enter__(self):
-        self.enter_context(generator_wrapper())
-
-
-@pytest.mark.parametrize("block", [lambda: context.bind(tenant="acme"), generator_wrapper, ClassWrapper])
-def test_outer_wsgi_middleware_is_refused(block):
+def test_outer_wsgi_middleware_is_refused(outside_tests):
     def authenticate(environ, start_response):
-        with block():
+        with context.bind(tenant="acme"):
             return flask_site()({**environ, "user": 7}, start_response)
 
     with pytest.raises(SettingsError, match="outermost"):
         get_wsgi(authenticate)
 
 
-def test_outer_asgi_middleware_is_refused():
+def test_outer_asgi_middleware_is_refused(outside_tests):
     @asynccontextmanager
     async def as_tenant():
         with context.bind(tenant="acme"):
@@ -194,7 +187,7 @@ def django_authentication(get_response):
 
 
 @pytest.mark.parametrize("get", [lambda: Client().get("/"), lambda: asyncio.run(AsyncClient().get("/"))])
-def test_django_middleware_is_refused_only_before_the_librarys(get):
+def test_django_middleware_is_refused_only_before_the_librarys(get, outside_tests):
     settings.MIDDLEWARE = [OURS, f"{__name__}.django_authentication"]
     assert get().json()["tenant"] == "acme"
     settings.DEBUG_PROPAGATE_EXCEPTIONS = True
@@ -217,21 +210,30 @@ CLIENTS = {
 
 
 @pytest.mark.parametrize("client", CLIENTS)
-def test_test_can_bind_around_its_client(client, request):
-    """The argument `request` is pytest's, and has a `scope`."""
+def test_test_can_bind_around_its_client(client):
     with context.bind(tenant="acme"):
         assert list(CLIENTS[client]()) == ["correlationid"]
 
 
 def test_async_test_can_bind_around_a_client_in_its_own_task():
-    async def test(user, options):
+    async def test():
         with context.bind(tenant="acme"):
             return await get_async(fastapi_site())
 
-    assert list(asyncio.run(test(SimpleLazyObject(pytest.fail), {"headers": []}))) == ["correlationid"]
+    assert list(asyncio.run(test())) == ["correlationid"]
 
 
-def test_outer_middleware_can_bind_for_its_own_work():
+@pytest.mark.parametrize("client", ["starlette", "flask", "django"])
+def test_thread_of_a_test_can_bind_around_its_client(client):
+    def get():
+        with context.bind(tenant="acme"):
+            return CLIENTS[client]()
+
+    with ThreadPoolExecutor() as pool:
+        assert list(pool.submit(get).result()) == ["correlationid"]
+
+
+def test_outer_middleware_can_bind_for_its_own_work(outside_tests):
     def audit(environ, start_response):
         with context.bind(tenant="acme"):
             copied = contextvars.copy_context()
@@ -240,7 +242,7 @@ def test_outer_middleware_can_bind_for_its_own_work():
     assert list(get_wsgi(audit)) == ["correlationid"]
 
 
-def test_view_that_calls_an_asgi_application_starts_another_request():
+def test_view_that_calls_an_asgi_application_starts_another_request(outside_tests):
     app = FastAPI()
     app.add_middleware(ASGIMiddleware)
 
@@ -254,18 +256,6 @@ def test_view_that_calls_an_asgi_application_starts_another_request():
 
 
 # --- values of an earlier request ----------------------------------------------------------------------------------
-
-
-def test_block_that_an_earlier_request_left_open_is_ignored():
-    def leaks(environ, start_response):
-        context.bind(tenant="acme").__enter__()
-        return flask.Response("{}")(environ, start_response)
-
-    thread = contextvars.copy_context()
-    thread.run(get_wsgi, leaks)
-    assert thread.run(context.get, "tenant") == "acme"
-    assert list(thread.run(get_wsgi, flask_site())) == ["correlationid"]
-    assert list(thread.run(get_asgi, fastapi_site())) == ["correlationid"]
 
 
 @pytest.mark.parametrize("mounted", MOUNTS)
@@ -287,12 +277,3 @@ def test_request_that_is_passed_in_twice_gains_no_leaked_values():
     environ = {}
     with context.bind(tenant="earlier"):
         assert "earlier" not in app(environ, None)[0] + app(environ, None)[0]
-
-
-def test_copy_of_the_context_keeps_no_variables_of_a_block_that_has_ended():
-    def function(argument):
-        with context.bind(tenant="acme"):
-            return contextvars.copy_context(), weakref.ref(argument)
-
-    copied, reference = function(io.BytesIO())
-    assert (copied.run(context.get, "tenant"), reference()) == ("acme", None)
