@@ -70,8 +70,11 @@ class Interceptor(Protocol):
     def record(self, session: Any, connection: Any, events: Sequence[Event], rows: Sequence[tuple[Any, ...]]) -> bool:
         """Observe events before they are inserted, and return whether this interceptor covers the connection."""
 
-    def claim(self, session: Any, connection: Any, key: object) -> bool | None:
-        """Return whether an idempotency key is new, or None to decline. Not called on PostgreSQL."""
+    def claim(self, session: Any, connection: Any, key: object, tenant: int) -> tuple[bool, int] | None:
+        """Return whether an idempotency key is new and its tenant's digest, or None to decline.
+
+        It is not called on PostgreSQL.
+        """
 
 
 #: Process-wide, because test clients call the application in other threads. Empty in production.
