@@ -141,6 +141,11 @@ CREATE TABLE outbox_delayed (
 
 CREATE INDEX outbox_delayed_due ON outbox_delayed (topic, due_at);
 
+-- When a delayed event can be released. The relay scans from a recent time, so it skips the rows that it has deleted,
+-- which remain while an older snapshot is open.
+CREATE INDEX outbox_delayed_ready ON outbox_delayed (greatest(due_at, created_at))
+    WHERE NOT starts_with(topic, 'queue/');
+
 -- A row that the outbox would refuse must not wait here, because it would hold up its topic's other delayed events.
 CREATE TRIGGER outbox_rules BEFORE INSERT ON outbox_delayed FOR EACH ROW EXECUTE FUNCTION outbox_rules();
 
@@ -317,4 +322,4 @@ CREATE TABLE outbox_schema_version (
     CONSTRAINT outbox_schema_version_pkc PRIMARY KEY (version_num)
 );
 
-INSERT INTO outbox_schema_version VALUES ('outbox_0028');
+INSERT INTO outbox_schema_version VALUES ('outbox_0029');

@@ -11,6 +11,7 @@ batch number stands by and retries later.
 * `snapshots`: describing recorded tables, and serving their rows to kept copies.
 * `backpressure`, `memory_limits`: pausing and resuming streams.
 * `inspection`, `trimming`: checking markers, recording group progress and trimming streams.
+* `delayed_events`, `ready_events`: finding and releasing the delayed events that are due.
 * `delayed_jobs`: keeping long-delayed jobs outside the outbox.
 * `maintenance`, `retention`: creating partitions and removing expired events.
 * `pending_gaps`: tracking the gaps for which retention waits.

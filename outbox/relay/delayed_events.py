@@ -1,7 +1,7 @@
 """Move delayed events from ``outbox_delayed`` to the outbox when they are due by the database's clock.
 
 One statement moves a page, so an event is in exactly one of the tables after any crash, and several relays may do this
-at once. Nothing about a waiting event is kept in the relay or in Redis. Once moved, it is an ordinary event.
+at once. No waiting event is kept in the relay or in Redis. Once moved, it is an ordinary event.
 """
 
 from __future__ import annotations
@@ -14,8 +14,10 @@ import psycopg
 from outbox import clock
 from outbox.relay.context import RelayContext
 from outbox.relay.delay_access import DelayAccess, is_refusal
+from outbox.relay.ready_events import ReadyEvents
 from outbox.scheduler import Timer
 from outbox.store import Connection
+from outbox.store.delayed import DueTimes
 from outbox.transport import is_queue
 
 #: The longest time between two checks. Recording a delayed event sends no notification.
@@ -57,6 +59,7 @@ class DelayedEvents:
         self._access = access
         self._table = context.store.delayed
         self._pages: dict[str, _Page] = {}  # by topic
+        self._ready: ReadyEvents | None = None
         self.timer = Timer()
 
     @property
@@ -73,8 +76,10 @@ class DelayedEvents:
         connection = self._context.connect()
         if self._access.missing(connection):  # the status reports any overdue event
             return interval
+        if self._ready is None or self._ready.connection is not connection:
+            self._ready = ReadyEvents(self._table, connection)
         try:
-            times = self._table.due_times(connection)
+            times = self._ready.due_times()
         except psycopg.errors.InsufficientPrivilege:
             self._access.check_again()
             return interval
@@ -89,7 +94,7 @@ class DelayedEvents:
                 next_due = min(next_due, times.first[topic])
                 break
             page_size = self._pages[topic].size
-            released = self._release(connection, topic, times.now)
+            released = self._release(connection, topic, times)
             if not released:
                 continue
             if clock.monotonic() >= until:
@@ -101,13 +106,13 @@ class DelayedEvents:
         until_due = max(next_due - times.now, _GROUP_SECONDS)
         return min(until_due, interval)
 
-    def _release(self, connection: Connection, topic: str, due_by: float) -> int:
+    def _release(self, connection: Connection, topic: str, times: DueTimes) -> int:
         """Release a page of a topic's due events, and return their number."""
         page = self._pages[topic]
         if not page.retry.is_due():
             return 0
         try:
-            released = self._table.release_due(connection, topic, due_by, page.size)
+            released = self._table.release_due(connection, topic, times.now, page.size, times.first[topic])
         except psycopg.DatabaseError as error:
             if not is_refusal(error):
                 raise

@@ -73,7 +73,7 @@ class DelayedJobs:
         self._topics = set()
         with suppress(psycopg.errors.InsufficientPrivilege):  # reported when a job needs a copy
             if not self._denied:
-                self._topics = set(filter(is_queue, self._table.due_times(connection).first))
+                self._topics = self._table.queues(connection)
         return self._topics
 
     def run(self, connection: Connection, name: str) -> int | None:

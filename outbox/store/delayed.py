@@ -6,6 +6,7 @@ outbox.
 
 from __future__ import annotations
 
+import math
 import uuid
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass
@@ -23,18 +24,42 @@ from outbox.store.statements import Connection, Queries
 #: The payload bytes after which a page of due rows ends, so that its statement ends within a ``statement_timeout``.
 _RELEASE_BYTES = 32 * 2**20
 
+#: The due events that `DelayedQueries.ready_page` reads at most.
+_READY_EVENTS = 1000
+#: A Unix time as a lower bound. The margin covers its rounding to a float.
+_SINCE = "to_timestamp(%(since)s::float8) - interval '1 millisecond'"
+
+#: A snapshot's xmax follows the newest finished transaction, and its age is the number of IDs assigned since.
+_READY_PAGE = f"""
+    WITH events AS NOT MATERIALIZED (
+        SELECT topic, due_at, greatest(due_at, created_at) AS ready_at FROM {{outbox_delayed}}
+        WHERE NOT starts_with(topic, 'queue/')
+    ), page AS (
+        (SELECT * FROM events WHERE ready_at BETWEEN {_SINCE} AND statement_timestamp()
+         ORDER BY ready_at LIMIT %(limit)s)
+        UNION ALL
+        (SELECT * FROM events WHERE ready_at > statement_timestamp() ORDER BY ready_at LIMIT 1)
+    )
+    SELECT date_part('epoch', statement_timestamp()), pg_snapshot_xmin(snapshot)::text::bigint,
+           pg_snapshot_xmax(snapshot)::text::bigint + age(pg_snapshot_xmax(snapshot)::xid), topics.*
+    FROM pg_current_snapshot() AS snapshot LEFT JOIN (
+        SELECT topic, date_part('epoch', min(due_at)), date_part('epoch', min(ready_at)), count(*)
+        FROM page GROUP BY topic
+    ) AS topics ON true
+"""  # noqa: S608 - only a constant is interpolated
+
 _RELEASE = """
     WITH released AS (DELETE FROM {outbox_delayed} WHERE {fence} AND SELECTION RETURNING *)
     INSERT INTO {outbox} ({columns}) SELECT {columns} FROM released ORDER BY due_at, event_id
 """
 #: Deleting by ctid saves an index probe per row. A row that is replaced meanwhile is left to the next call.
-_DUE = """ctid = ANY (ARRAY(
+_DUE = f"""ctid = ANY (ARRAY(
     SELECT ctid FROM (
         SELECT ctid, sum(bytes) OVER (ORDER BY due_at ROWS UNBOUNDED PRECEDING) - bytes AS bytes_before FROM (
-            SELECT ctid, due_at, octet_length(data) AS bytes FROM {outbox_delayed}
-            WHERE topic = %(topic)s AND due_at <= to_timestamp(%(until)s::float8)
+            SELECT ctid, due_at, octet_length(data) AS bytes FROM {{outbox_delayed}}
+            WHERE topic = %(topic)s AND due_at BETWEEN {_SINCE} AND to_timestamp(%(until)s::float8)
             ORDER BY due_at LIMIT %(limit)s FOR UPDATE SKIP LOCKED) AS due
-    ) AS page WHERE bytes_before < %(bytes)s))"""
+    ) AS page WHERE bytes_before < %(bytes)s))"""  # noqa: S608 - only a constant is interpolated
 _BY_ID = """topic = %(topic)s AND event_id = ANY (ARRAY(
     SELECT event_id FROM {outbox_delayed} WHERE topic = %(topic)s AND event_id = ANY (%(ids)s::uuid[])
     ORDER BY event_id FOR UPDATE))"""
@@ -68,6 +93,24 @@ class DueTimes:
     first: dict[str, float]
 
 
+@dataclass(frozen=True, slots=True)
+class ReadyPage:
+    """The first delayed events from a ready time, which is the later of an event's due time and its insertion.
+
+    Attributes:
+        first_ready: The earliest ready time as a Unix time, or infinity without events.
+        is_full: More events may be due, also in other topics.
+        oldest_open_xid: Every transaction with a lower ID had ended before the page was read.
+        next_xid: Every transaction that had written by ``times.now`` has a lower ID.
+    """
+
+    times: DueTimes
+    first_ready: float
+    is_full: bool
+    oldest_open_xid: int
+    next_xid: int
+
+
 class DelayedQueries(Queries):
     """Queries on ``outbox_delayed``. Statements that wait for row locks take them in ID order."""
 
@@ -87,6 +130,38 @@ class DelayedQueries(Queries):
             """)
         ).fetchall()
         return DueTimes(now=rows[0][0], first={topic: due for _, topic, due in rows if topic})
+
+    def ready_page(self, connection: Connection, since: float) -> ReadyPage:
+        """Summarize the events that became ready since a Unix time, and the next one. Uses outbox_delayed_ready."""
+        rows = connection.execute(self._sql(_READY_PAGE), {"since": since, "limit": _READY_EVENTS}).fetchall()
+        now, oldest_open_xid, next_xid = rows[0][:3]
+        topics = [row[3:] for row in rows if row[3]]
+        return ReadyPage(
+            times=DueTimes(now, first={topic: due for topic, due, _, _ in topics}),
+            first_ready=min((ready for _, _, ready, _ in topics), default=math.inf),
+            is_full=sum(events for _, _, _, events in topics) >= _READY_EVENTS,
+            oldest_open_xid=oldest_open_xid,
+            next_xid=next_xid,
+        )
+
+    def queues(self, connection: Connection) -> set[str]:
+        """Return the queues that have copies. Skip-scans their range of an index, without the rows of events.
+
+        The range is wider than the prefix ``queue/``, because a collation may ignore punctuation.
+        """
+        rows = connection.execute(
+            self._sql("""
+            WITH RECURSIVE topics AS (
+                (SELECT topic FROM {outbox_delayed} WHERE topic > 'queue' AND topic < 'queuf' ORDER BY topic LIMIT 1)
+                UNION ALL
+                SELECT following.* FROM topics, LATERAL (
+                    SELECT topic FROM {outbox_delayed} d WHERE d.topic > topics.topic AND d.topic < 'queuf'
+                    ORDER BY topic LIMIT 1) following
+            )
+            SELECT topic FROM topics WHERE starts_with(topic, 'queue/')
+            """)
+        )
+        return {topic for (topic,) in rows}
 
     def copy(self, connection: Connection, topic: str, batches: Sequence[int], due_ms: Mapping[str, int]) -> None:
         """Copy jobs from sealed batches. Scans the batches' ranges of the outbox's primary key.
@@ -116,12 +191,14 @@ class DelayedQueries(Queries):
             {"topic": topic, "batches": list(batches), "due": Jsonb(due_ms)},
         )
 
-    def release_due(self, connection: Connection, topic: str, until: float, limit: int) -> int:
-        """Move up to `limit` rows due by Unix time `until` to the outbox. Uses outbox_delayed_due.
+    def release_due(
+        self, connection: Connection, topic: str, until: float, limit: int, since: float = -math.inf
+    ) -> int:
+        """Move up to `limit` rows due between the Unix times `since` and `until` to the outbox.
 
-        If the rows are large, it moves fewer, although more are due.
+        Uses outbox_delayed_due. If the rows are large, it moves fewer, although more are due.
         """
-        parameters = {"topic": topic, "until": until, "limit": limit, "bytes": _RELEASE_BYTES}
+        parameters = {"topic": topic, "since": since, "until": until, "limit": limit, "bytes": _RELEASE_BYTES}
         return connection.execute(self._sql(_RELEASE_DUE), parameters).rowcount
 
     def release(self, connection: Connection, topic: str, ids: Collection[uuid.UUID]) -> int:

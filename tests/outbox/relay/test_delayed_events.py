@@ -10,13 +10,14 @@ import psycopg
 import pytest
 from psycopg import sql
 
-from outbox import context
+from outbox import Event, context, record
 from outbox.relay.delay_access import is_refusal
 from outbox.store import Store, moves
 from outbox.store.delayed import DelayedQueries
 from tests.support import loop_clock
 from tests.support.ledger_retention import age, aged_id, consume, create_partition, delete_streams, ledger_rows
 from tests.support.relay_harness import TOPIC, RelayHarness, drain
+from tests.support.waiting import eventually
 
 HOUR = timedelta(hours=1)
 PAST = datetime(2020, 1, 1, tzinfo=UTC)
@@ -163,6 +164,82 @@ def test_relay_skips_the_event_that_another_is_releasing(site):
         assert site.ids() == second
     a_second_later(relay)
     assert site.ids() == second + first
+
+
+def running_relay(site):
+    """Return a relay whose search no longer starts at the beginning."""
+    relay = site.relay()
+    for _ in range(3):
+        a_second_later(relay)
+    return relay
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("run_at", [PAST, timedelta(0)], ids=["past", "now"])
+def test_event_that_commits_late_is_released_at_the_next_check(site, run_at):
+    relay = running_relay(site)
+    late = Event(topic=TOPIC, type="overdue", payload={}, run_at=run_at)
+    with site.connect() as producer:
+        record(producer, late)
+        for _ in range(3):  # no later transaction has ended, so snapshots do not list the producer's
+            relay._delayed_events._check()
+        others = site.delay(timedelta(0))
+        for _ in range(3):
+            a_second_later(relay)
+    a_second_later(relay)
+    assert site.ids() == [*others, str(late.id)]
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("cause", ["reconnection", "minute"])
+def test_restored_event_behind_the_search_is_released(site, cause):
+    relay = running_relay(site)
+    restored = site.delay()
+    site.db.execute("UPDATE public.outbox_delayed SET due_at = %s, created_at = %s", (PAST, PAST))
+    if cause == "reconnection":
+        relay._context.disconnect()
+    else:
+        loop_clock.advance(60)
+    a_second_later(relay)
+    assert site.ids() == restored
+
+
+@pytest.mark.long
+def test_backlog_of_a_refused_topic_hides_no_other(site, monkeypatch):
+    monkeypatch.setattr("outbox.store.delayed._READY_EVENTS", 2)
+    site.db.execute(OWN_CONSTRAINT)
+    relay = running_relay(site)
+    site.delay(PAST, 3, topic="refused")
+    other = site.delay(PAST)
+    a_second_later(relay)
+    assert site.ids() == other
+
+
+@pytest.mark.long
+def test_checks_do_not_read_the_events_that_a_backup_keeps(site):
+    delayed_events = site.relay()._delayed_events
+    connection = delayed_events._context.connect()
+    reads = """
+        SELECT sum(pg_stat_get_xact_tuples_returned(indexrelid)) FROM pg_index
+        WHERE indrelid = 'public.outbox_delayed'::regclass
+    """
+
+    def reads_for_one_event():
+        for _ in range(2):
+            delayed_events._check()
+        site.delay(timedelta(0))
+        with connection.transaction():
+            [(before,)] = connection.execute(reads)
+            delayed_events._check()
+            Store().delayed.queues(connection)
+            [(after,)] = connection.execute(reads)
+        return after - before
+
+    with site.connect() as backup:
+        backup.execute("SET TRANSACTION ISOLATION LEVEL REPEATABLE READ; SELECT 1")
+        site.delay(PAST, 200)
+        eventually(lambda: reads_for_one_event() < 50)  # other tests' transactions can hold the search back
+    assert site.waiting() == 0
 
 
 @pytest.mark.long
