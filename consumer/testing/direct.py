@@ -11,6 +11,7 @@ from consumer.processing.aio.event_loop import run_on_loop
 from consumer.processing.calls.without_transaction import call_without_transaction, call_without_transaction_async
 from consumer.processing.calls.wrapper import execute
 from consumer.processing.outcomes import NO_RESULT, JobResult
+from consumer.processing.transactions import HookFailure
 from outbox.envelope import Envelope
 
 
@@ -30,7 +31,7 @@ class DirectInvocation:
             result = call_without_transaction(self.handler, argument, overdue)
         return result if is_job else NO_RESULT
 
-    def close(self, *, committed: bool | None) -> list[Exception]:
+    def close(self, *, committed: bool | None) -> list[HookFailure]:
         return []
 
 
