@@ -233,7 +233,7 @@ def _resume_command(context: typer.Context, selection: Selection, position: int)
     }
     for name, value in (context.params | times).items():
         if name == "as_json":
-            words += ["--json"] * value
+            words += ["--json"] if value else []
         elif name not in ("yes", "after") and value is not None:
             for one in value if isinstance(value, list | tuple) else [value]:
                 words += [f"--{name}", str(one)]
