@@ -218,8 +218,9 @@ def _engine_borrower(pool: Pool) -> EngineScope | None:
 
 def _connect_with_options(engine: Engine) -> Connection:
     connection = type(engine).connect(engine)
+    pooled: Any = connection.connection
     scope = engine_scope()
-    if scope and scope.options and scope.owner.engine is engine and isinstance(connection.connection, PooledView):
+    if scope and scope.options and scope.owner.engine is engine and isinstance(pooled, PooledView):
         scope.options.on_connect(connection)
     return connection
 
