@@ -48,16 +48,15 @@ def unknown_field(value: Any, sent: Any, write: Callable[[Any], Any]) -> str | N
 def _unread(value: Any, sent: Any, place: _Place, path: str) -> _Unread:
     if not isinstance(sent, _CONTAINERS):
         return
-    is_object = isinstance(sent, dict)
     if is_root_model(value.__class__):
         yield from _unread(value.root, sent, place, path)
-    elif is_object and isinstance(value, Mapping):
+    elif isinstance(sent, dict) and isinstance(value, Mapping):
         yield from _unread_in_mapping(value, sent, place, path)
-    elif is_object and (fields := compared_values(value)) is not None:
+    elif isinstance(sent, dict) and (fields := compared_values(value)) is not None:
         yield from _unread_in_record(value, fields, sent, place, path)
-    elif not is_object and isinstance(value, msgspec.Struct):
+    elif not isinstance(sent, dict) and isinstance(value, msgspec.Struct):
         yield from _unread_in_array_struct(value, sent, place, path)
-    elif not is_object and isinstance(value, COLLECTIONS):
+    elif not isinstance(sent, dict) and isinstance(value, COLLECTIONS):
         for member, (index, item) in _pair_items(value, sent):
             yield from _unread(member, item, (*place, _ITEM), f"{path}[{index}]")
     else:
