@@ -23,6 +23,7 @@ from outbox.errors import InvalidEvent, SchemaError, SettingsError
 from outbox.postgres import drivers
 from outbox.postgres.discarded import flask_in_request, has_unflushed_changes
 from outbox.postgres.session_connections import flushed_engines, open_connections
+from outbox.postgres.split_sessions import written_connections
 from outbox.settings.application import configured_schema
 from outbox.writer import JobWriter
 
@@ -248,4 +249,6 @@ def _has_written_or_locked(session: Session) -> bool:
     driver = connection.connection.dbapi_connection
     if hasattr(driver, "loan"):  # a view of a handler's transaction, in which the ledger has already written
         return bool(driver.has_written())
-    return drivers.has_written(connection)
+    if drivers.has_written(connection):
+        return True
+    return bool(written_connections(session, open_connections(session) - {connection}))

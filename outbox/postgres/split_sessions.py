@@ -80,7 +80,14 @@ def _default_or_only_writer(session: Session, *, autocommit: bool) -> Connection
 
 
 def _only_writer(session: Session, connections: set[Connection]) -> Connection | None:
-    """Return the connection on which the Session has written, if the servers report exactly one.
+    writers = written_connections(session, connections)
+    if len(writers) == 1:
+        return writers[0]
+    return None
+
+
+def written_connections(session: Session, connections: set[Connection]) -> list[Connection]:
+    """Return those of a Session's connections on which PostgreSQL reports that it has written.
 
     A transaction that the Session has only joined, such as a test's, may have the writes of other Sessions.
     """
@@ -89,10 +96,7 @@ def _only_writer(session: Session, connections: set[Connection]) -> Connection |
     candidates = [
         each for each in connections if session_connections.ends_transaction(entries[each]) or each.engine in flushed
     ]
-    writers = [each for each in candidates if _has_rows(each)]
-    if len(writers) == 1:
-        return writers[0]
-    return None
+    return [each for each in candidates if _has_rows(each)]
 
 
 def _joined(session: Session, connection: Connection) -> Connection:

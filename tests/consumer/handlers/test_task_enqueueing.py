@@ -225,11 +225,14 @@ def test_delay_after_a_failed_statement_commits_alone(site, db):
     assert count(db) == 1
 
 
-def test_delay_follows_the_changes_to_another_bind(site, database_url, db):
+@pytest.mark.parametrize("is_flushed", [False, True])
+def test_delay_follows_the_changes_to_another_bind(site, database_url, db, is_flushed):
     _, _, User = site
     default, other = (sa.create_engine(dialect(database_url), poolclass=sa.NullPool) for _ in range(2))
     scoped = scoped_session(sessionmaker(default, binds={User: other}))
     scoped.add(User())
+    if is_flushed:
+        scoped.flush()
     mail_task(scoped).delay(1)
     assert scoped.scalar(sa.text("SELECT count(*) FROM outbox"), bind_arguments={"bind": other}) == 1
     scoped.rollback()
