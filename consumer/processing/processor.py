@@ -40,6 +40,7 @@ from consumer.processing.outcomes import LOCKED, Cause, Item, Outcome
 from consumer.processing.recovery import Recovery
 from consumer.processing.runner import Callbacks, Steps, UnitRunner
 from consumer.processing.transactions import Transactions
+from outbox.envelope.context import hide_from_finalizers
 from outbox.errors import DatabaseUnavailable, HandlerTimeout
 from outbox.retry import is_database_unavailable
 from outbox.transport import Delivery
@@ -90,6 +91,7 @@ class Processor:
         on_other_schema: Callable[[str | None], None] = lambda _: None,
     ) -> None:
         install_listeners(consumer)
+        hide_from_finalizers()
         self._workers = workers
         self._other_handlers = workers and OtherHandlers(consumer, workers)
         self._on_other_schema = on_other_schema

@@ -14,7 +14,7 @@ import uuid
 import warnings
 from collections.abc import AsyncGenerator, Awaitable, Callable, Mapping
 from contextlib import AbstractContextManager, suppress
-from contextvars import ContextVar, Token, copy_context
+from contextvars import Context, ContextVar, Token
 from typing import Any, Final, NamedTuple, TypeVar, overload
 
 from outbox.envelope.events import Event
@@ -49,9 +49,10 @@ _interrupted: dict[int, _State] = {}
 
 
 def hide_from_finalizers() -> None:
-    """From now on, give an empty context to code that the garbage collector runs, which may be another request's.
+    """From now on, give an empty context to code that the garbage collector runs.
 
-    Call it for each request, because an event loop sets its thread's hooks for async generators whenever it starts.
+    That code may belong to another request or event. Call this on each running event loop, and again if the loop
+    restarts, because a loop sets its thread's hooks for async generators whenever it starts.
     """
     if _note_collection not in gc.callbacks:
         gc.callbacks.append(_note_collection)
@@ -61,18 +62,20 @@ def hide_from_finalizers() -> None:
 
 
 class _GeneratorFinalizer:
-    """Calls an event loop's hook for an abandoned async generator, in a context that has only the visible values.
+    """Calls an event loop's hook for an abandoned async generator, in an empty context if the collector has found it.
 
-    The hook closes the generator after the collection has ended, in a task that has a copy of the hook's context.
+    The hook closes the generator after the collection has ended, in a task that has a copy of the hook's context. That
+    task must have neither the values of the interrupted code, nor the transaction of its event.
     """
 
     def __init__(self, hook: Callable[[AsyncGenerator[Any, Any]], None]) -> None:
         self._hook = hook
 
     def __call__(self, generator: AsyncGenerator[Any, Any]) -> None:
-        context = copy_context()
-        context.run(_state.set, _visible_state())
-        context.run(self._hook, generator)
+        if _visible_state() is _state.get():
+            self._hook(generator)
+        else:
+            Context().run(self._hook, generator)
 
 
 def _note_collection(phase: str, _statistics: object) -> None:

@@ -15,6 +15,7 @@ from typing import Any, Protocol, TypeVar
 from consumer.handlers.enqueueing import running_loop
 from consumer.processing.containment.child_processes import call_processes
 from outbox import clock
+from outbox.envelope.context import hide_from_finalizers
 from outbox.loggers import Logger
 from outbox.posix import register_at_fork
 
@@ -111,6 +112,7 @@ class _LoopThread:
 
     def _run(self) -> None:
         while True:
+            self.loop.call_soon(hide_from_finalizers)
             try:
                 self.loop.run_forever()
             except BaseException as error:  # asyncio lets a task's SystemExit end the loop, which others still need
@@ -161,6 +163,7 @@ def running_handlers(loop: asyncio.AbstractEventLoop) -> Iterator[None]:
     previous = loop.get_task_factory()
     ours = partial(_create_task, previous)
     loop.set_task_factory(ours)
+    loop.call_soon_threadsafe(hide_from_finalizers)
     _application_loops.append(loop)
     try:
         yield

@@ -1,6 +1,7 @@
 """A worker restores an event's context for its call, and for no other."""
 
 import asyncio
+import gc
 import logging
 from contextlib import closing
 from datetime import timedelta
@@ -13,6 +14,7 @@ from sqlalchemy.orm import Session
 from consumer import Consumer, Reject, Retry
 from consumer.ledger import Operations, Selection
 from consumer.operations.dead_letters import choose, requeue
+from consumer.processing.aio.event_loop import HandlerLoop, running_handlers
 from consumer.settings import ConsumerSettings
 from consumer.testing import Rehearsal, eager
 from consumer.testing.events import stream_fields
@@ -77,6 +79,80 @@ def test_context_covers_the_wrapper_the_handler_its_hooks_and_its_events(bank, d
         assert (context.get("tenant"), context.get("worker")) == (None, "started here")
     assert seen == [(tenant, None, None) for tenant in TENANTS for _ in range(3)]
     assert bank.column("SELECT headers->>'tenant' FROM outbox ORDER BY position") == TENANTS
+
+
+@pytest.fixture
+def manual_collection():
+    """Remove the callbacks of earlier tests, and keep new objects in the youngest generation."""
+    callbacks = gc.callbacks[:]
+    gc.callbacks.clear()
+    gc.disable()
+    yield
+    gc.enable()
+    gc.callbacks[:] = callbacks
+
+
+@pytest.mark.usefixtures("manual_collection")
+def test_generator_that_is_collected_during_another_call_does_not_see_its_tenant(bank):
+    consumer = consumer_on(bank, "own")
+    seen = []
+
+    def export():
+        try:
+            yield
+        finally:
+            seen.append(context.get("tenant"))
+
+    @consumer.on("placed")
+    def handle(_):
+        gc.collect(0)
+        seen.append(context.get("tenant"))
+        if context.get("tenant") == "acme":
+            cycle = [export()]
+            next(cycle[0])
+            cycle.append(cycle)
+
+    assert processor(bank, consumer).process(deliveries(["acme", "zenith"])) == ["applied"] * 2
+    assert seen == ["acme", None, "zenith"]
+
+
+@pytest.mark.usefixtures("manual_collection")
+@pytest.mark.parametrize("loop", ["own", "application"])
+def test_async_generator_that_is_collected_during_another_call_has_neither_its_tenant_nor_its_transaction(bank, loop):
+    application = Application(bank, "asyncpg", poolclass=sqlalchemy.NullPool)
+    consumer = application.consumer()
+    closed = asyncio.Event()
+
+    async def export():
+        try:
+            yield
+        finally:
+            async with application.async_engine.begin() as connection:
+                await connection.run_sync(record, event("exported"))
+            closed.set()
+
+    @consumer.on("placed")
+    async def handle(_):
+        if context.get("tenant") == "acme":
+            cycle = [export()]
+            await anext(cycle[0])
+            cycle.append(cycle)
+        else:
+            gc.collect(0)
+            await asyncio.wait_for(closed.wait(), 30)
+            raise Reject("rolls back")
+
+    def process():
+        return processor(bank, consumer).process(deliveries(["acme", "zenith"]))
+
+    async def process_on_this_loop():
+        running = asyncio.get_running_loop()
+        with running_handlers(running), HandlerLoop(running).selected():
+            return await asyncio.to_thread(process)
+
+    outcomes = process() if loop == "own" else asyncio.run(process_on_this_loop())
+    assert outcomes == ["applied", "dead"]
+    assert bank.column("SELECT headers->>'tenant' FROM outbox") == [None]
 
 
 @pytest.mark.long
