@@ -43,6 +43,7 @@ class SkipReason(enum.StrEnum):
     CUT = "cut"  # stored truncated
     LOST = "lost"  # a lost event, whose version a committed event may need
     DONE = "done"  # its event was applied, or a newer one was
+    HOOK_FAILED = "hook_failed"  # a notice, whose event was applied without the work of a commit hook
     WAITING = "waiting"  # its event is already scheduled for retry
     BUSY = "busy"  # another transaction has locked its ledger row
     GONE = "gone"  # requeued, deleted or locked by another transaction
@@ -172,8 +173,11 @@ def requeue(
     def step(numbers: Sequence[int], first: Sequence[int]) -> Results:
         results: Results = dict.fromkeys(numbers, SkipReason.GONE)
         wanted: dict[uuid.UUID | int, int] = {}  # by event ID, or by number for undecodable entries
-        for number, event_id, cut, lost in operations.actions.find_dead_letters(connection, numbers, lock=not dry_run):
-            if cut or lost:
+        letters = operations.actions.find_dead_letters(connection, numbers, lock=not dry_run)
+        for number, event_id, cut, lost, is_hook_notice in letters:
+            if is_hook_notice:
+                results[number] = SkipReason.HOOK_FAILED
+            elif cut or lost:
                 results[number] = SkipReason.CUT if cut else SkipReason.LOST
             elif event_id is not None and event_id in wanted:
                 results[number] = SkipReason.WAITING

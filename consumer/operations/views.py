@@ -39,6 +39,7 @@ SKIP_EXPLANATIONS = {
     SkipReason.CUT: "they were stored truncated and cannot be requeued",
     SkipReason.LOST: "the producer has lost these events and will reuse their versions; repeat the changes there",
     SkipReason.DONE: "their events, or newer versions, have since been applied; discard them",
+    SkipReason.HOOK_FAILED: "their events were applied, but commit hooks failed; do the hooks' work, then discard them",
     SkipReason.WAITING: "their events are already scheduled for retry",
     SkipReason.BUSY: "other transactions have locked their ledger rows; try again",
     SkipReason.GONE: "another transaction has locked, requeued or deleted them",

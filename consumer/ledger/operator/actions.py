@@ -81,6 +81,7 @@ class DeadLetterRow(NamedTuple):
     event_id: uuid.UUID | None
     is_truncated: bool
     is_lost_and_versioned: bool
+    is_hook_notice: bool
 
 
 def _valid_ids(ids: Iterable[str]) -> str:
@@ -106,7 +107,7 @@ class OperatorActions(ConsumerQueries):
         With `lock`, lock the rows and skip those already locked.
         """
         statement = """
-            SELECT id, event_id, cut, reason = %s AND version IS NOT NULL FROM {dead_letters}
+            SELECT id, event_id, cut, reason = %s AND version IS NOT NULL, reason = 'hook_failed' FROM {dead_letters}
             WHERE consumer = %s AND id = ANY (%s) ORDER BY id
         """
         if lock:

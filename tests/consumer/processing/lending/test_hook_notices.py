@@ -77,7 +77,7 @@ def test_notice_is_an_error_until_it_is_discarded_and_never_repeats_the_event(ba
     paid = delivery("paid")
     assert worker.process([paid]) == ["applied"]
     assert problems(bank) == [("error", "hook-failed")]
-    assert act(bank, requeue).kept == {SkipReason.DONE: 1}
+    assert act(bank, requeue).kept == {SkipReason.HOOK_FAILED: 1}
     assert bank.retry(worker) == []
     report = read_outcomes(bank.connection, "public", "bank", [])
     assert (report.may_have_failures, report.outcomes.failures) == (True, [])
