@@ -1,7 +1,8 @@
 """Digests of payload types, by which workers tell whether they would decode a payload in the same way.
 
-A digest covers a type's JSON Schema and, because a schema omits validators, the source files of its classes. A needless
-difference costs one more attempt at an invalid payload, whereas a missed one dead-letters a valid payload.
+A digest covers a type's JSON Schema and, because a schema omits validators and computed fields, the source files of its
+classes. A needless difference costs one more attempt at an invalid payload, whereas a missed one dead-letters a valid
+payload.
 """
 
 from __future__ import annotations
@@ -90,8 +91,9 @@ def _without_defaults(schema: Any, parent: str = "") -> Any:
 
 
 def _sources(classes: Iterable[Any]) -> Iterator[bytes]:
-    """Yield the content of the files that define the classes, if they have any."""
-    for module in dict.fromkeys(map(inspect.getmodule, classes)):
+    """Yield the content of the files that define the classes and their bases, if they have any."""
+    bases = [base for cls in classes for base in getattr(cls, "__mro__", [cls])]
+    for module in dict.fromkeys(map(inspect.getmodule, bases)):
         with suppress(OSError):
             if path := getattr(module, "__file__", None):
                 yield Path(path).read_bytes()

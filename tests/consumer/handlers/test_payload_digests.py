@@ -141,6 +141,22 @@ def test_changed_validator_changes_the_digest(source, tmp_path, monkeypatch):
     assert release("first", "paid") == release("replica", "paid") != release("second", "paid", "refunded")
 
 
+def test_computed_field_of_a_base_class_changes_the_digest(tmp_path, monkeypatch):
+    """An old worker refuses a job with that field, although the schema for validation omits it."""
+
+    def release(name, body):
+        path = tmp_path / f"{name}.py"
+        path.write_text(f"import pydantic\nclass Base(pydantic.BaseModel):\n    {body}")
+        spec = importlib.util.spec_from_file_location("shop_base", path)
+        module = importlib.util.module_from_spec(spec)
+        monkeypatch.setitem(sys.modules, "shop_base", module)
+        spec.loader.exec_module(module)
+        return of_argument(pydantic.create_model("Change", __base__=module.Base, __module__=__name__))
+
+    computed = "@pydantic.computed_field\n    def label(self) -> str: ..."
+    assert release("first", "pass") == release("replica", "pass") != release("second", computed)
+
+
 def test_type_without_a_schema_has_a_digest():
     class Change(pydantic.BaseModel):
         status: str
