@@ -249,8 +249,10 @@ def _own_session(database: object) -> Iterator[None]:
     try:
         yield
     finally:
-        scoped.remove()
-        scoped.registry.set(callers)
+        try:
+            scoped.remove()  # raises if it discards events
+        finally:
+            scoped.registry.set(callers)
 
 
 def _to_sync(function: Callable[..., Any]) -> Callable[..., Any]:

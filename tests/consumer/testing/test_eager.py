@@ -283,6 +283,22 @@ def test_delay_after_a_commit_runs_inside_a_tests_transaction(database_url):
     assert ran == [1]
 
 
+def test_caller_keeps_its_session_if_a_task_does_not_commit_its_call(database_url):
+    """A fixture could not close the Session otherwise, and its locks would block the removal of the tables."""
+    scoped = scoped_session(sessionmaker(sa.create_engine(dialect(database_url), poolclass=sa.NullPool)))
+    consumer = Consumer("shop", queues=["shop"], database=scoped)
+    inner = consumer.task(type="inner")(lambda: None)
+
+    @consumer.task
+    def outer():
+        inner.enqueue(scoped)
+
+    with scoped() as callers, eager():
+        with pytest.raises(NoTransaction, match="inner"):
+            outer.delay()
+        assert scoped() is callers
+
+
 def test_cancel_job_needs_no_server():
     app = Consumer("shop", queues=["shop"])
     with eager():
