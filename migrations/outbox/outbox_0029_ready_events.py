@@ -17,6 +17,15 @@ def upgrade(schema: str) -> None:
         f"CREATE INDEX IF NOT EXISTS outbox_delayed_ready ON {schema}.outbox_delayed (greatest(due_at, created_at)) "
         "WHERE NOT starts_with(topic, 'queue/')"
     )
+    # A failed CREATE INDEX CONCURRENTLY leaves an index that no query uses.
+    op.execute(f"""
+    DO $rebuild$
+    BEGIN
+        IF NOT (SELECT indisvalid FROM pg_index WHERE indexrelid = '{schema}.outbox_delayed_ready'::regclass) THEN
+            REINDEX INDEX {schema}.outbox_delayed_ready;
+        END IF;
+    END $rebuild$
+    """)  # noqa: S608 - the schema is already quoted
 
 
 def downgrade(schema: str) -> None:

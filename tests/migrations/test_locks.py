@@ -5,7 +5,7 @@ from __future__ import annotations
 import threading
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from typing import Any
 
 import alembic.command
@@ -140,6 +140,29 @@ def test_upgrade_from_0_8_0_lets_a_worker_with_a_locked_version_finish(empty_dat
             worker.execute("LOCK TABLE message_failures, dead_letters IN ROW EXCLUSIVE MODE NOWAIT")
         migration.result(60)
         schema.check_revision(connection, "consumer", "public")
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("is_interrupted", [False, True])
+def test_index_that_was_built_in_advance_is_rebuilt_only_if_invalid(
+    empty_database_url: str, is_interrupted: bool
+) -> None:
+    migrate_to(empty_database_url, "outbox", "outbox_0028")
+    state = "SELECT indisvalid, pg_relation_filenode(indexrelid) FROM pg_index WHERE indexrelid = %s::regclass"
+    with psycopg.connect(empty_database_url, autocommit=True) as operator:
+        with psycopg.connect(empty_database_url) as producer, suppress(psycopg.errors.LockNotAvailable):
+            if is_interrupted:
+                producer.execute("LOCK TABLE outbox_delayed IN ROW EXCLUSIVE MODE")
+                operator.execute("SET lock_timeout = '10ms'")
+            operator.execute(
+                "CREATE INDEX CONCURRENTLY outbox_delayed_ready ON outbox_delayed (greatest(due_at, created_at)) "
+                "WHERE NOT starts_with(topic, 'queue/')"
+            )
+        [(_, first_file)] = operator.execute(state, ["outbox_delayed_ready"])
+        schema.upgrade(empty_database_url, "outbox")
+        [(is_valid, file)] = operator.execute(state, ["outbox_delayed_ready"])
+    assert is_valid
+    assert (file != first_file) == is_interrupted
 
 
 @pytest.mark.long
