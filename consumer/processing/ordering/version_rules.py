@@ -36,8 +36,9 @@ _EXTERNAL_VERSIONS_ADVICE = (
     "external_versions=True to the handler"
 )
 _OTHER_TENANT_ADVICE = (
-    "If each tenant has its own entity, put the tenant in the key. If tenants share the entity, record its events "
-    "inside context.bind(tenant=None). To apply this event, requeue it with --restart-sequence. Otherwise discard it"
+    "If each tenant has its own entity, put the tenant in the key, record the change again, and discard this event. "
+    "If tenants share the entity, record its events inside context.bind(tenant=None), and requeue this one with "
+    "--restart-sequence if it has the current state"
 )
 
 

@@ -43,7 +43,7 @@ def test_event_that_is_late_by_another_tenants_version_is_applied_only_by_force(
         assert catalog.processor.process([change(version, key=key, **ACME) for key in keys]) == ["applied"] * 2
     assert catalog.processor.process(late) == ["dead"] * 2
     for error in catalog.database.all("SELECT error FROM dead_letters"):
-        assert re.search(r"put the tenant in the key.*tenant=None.*--restart-sequence", error)
+        assert re.search(r"put the tenant in the key.*discard.*tenant=None.*--restart-sequence", error)
     catalog.requeue()
     assert catalog.run_due() == ["dead"] * 2
     assert force(catalog) == ["applied"] * 2
