@@ -84,7 +84,7 @@ _ACTIONS: Final = {
         "discarded",
         "been discarded or requeued",
         "Discarding permanently deletes a dead letter and its payload. "
-        "The event is never applied, even if it is delivered again.",
+        "The handler does not run for the event, even if it is delivered again.",
         "Discarding permanently deletes a dead-lettered job and its arguments. The job never runs again.",
         runs_handler=False,
     ),

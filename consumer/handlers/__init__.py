@@ -8,6 +8,7 @@
 * `tasks`, `arguments`: functions registered with `Consumer.task`, and their arguments as payloads.
 * `tags`: the JSON form of arguments whose types plain JSON would lose.
 * `time_zones`: the zones of their datetimes.
+* `unknown_fields`: the fields of arguments that a worker's classes would drop.
 * `enqueueing`, `separate_commit`: the recording of their calls.
 * `held_calls`, `dropped_calls`, `request_commits`: the calls of ``delay`` in a Flask request.
 * `options`: `Order`, `Retry` and `Execute`.

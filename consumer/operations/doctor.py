@@ -338,7 +338,6 @@ def _failures(
         yield warning(
             "dead-letters",
             f"{counts['dead']:,} deliveries are dead-lettered (by reason: {by_reason['dead']})",
-            "These events were not applied. "
             f"Inspect them: consumer dead list {_arguments(ledger.consumer, ledger.schema)}.",
         )
     else:

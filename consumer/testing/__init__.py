@@ -5,6 +5,7 @@ immediately. To test against PostgreSQL or with concurrent workers, use the pyte
 
 * `rehearsal`: delivers events repeatedly and in random order.
 * `eager_tasks`: runs the calls of tasks at once.
+* `eager_chains`: runs an eager task's calls of itself one after another.
 * `driver_calls`: finds the eager calls whose transactions a driver has discarded.
 * `events`: converts events to envelopes.
 * `transactions`: runs each handler in a transaction, on the consumer's ``database`` if it has one.

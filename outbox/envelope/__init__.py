@@ -40,6 +40,7 @@ Modules:
 - `type_hints`: Facts about the types within an annotation.
 - `comparison`: The check that a declared payload or a task's argument arrives equal.
 - `unset_fields`: The marks that keep a pydantic model's unset fields unset.
+- `unset_defaults`: The omission of unset fields whose defaults would not survive validation.
 - `size`: Rejection of oversized payloads before they are encoded.
 - `lower_bound`: The same for a caller that knows the writer's limit.
 - `wire_encoding`: Conversion of outbox rows to stream entries.

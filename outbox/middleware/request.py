@@ -65,7 +65,8 @@ def _refuse_outer_values(environment: Mapping[str, Any], caller: SeparateContext
     raise SettingsError(
         f"code outside the middleware of outbox.middleware has bound {', '.join(names)}, which the request would "
         "lose. Make the library's middleware the outermost: in FastAPI, call app.add_middleware(ASGIMiddleware) "
-        "last; in Flask, wrap app.wsgi_app in WSGIMiddleware last; in Django, list DjangoMiddleware first"
+        "last; in Flask, wrap app.wsgi_app in WSGIMiddleware last; in Django, list DjangoMiddleware first. If "
+        "another application mounts this one, add the middleware to that application too"
     )
 
 

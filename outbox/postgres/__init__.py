@@ -5,7 +5,7 @@
 - `isolation`: The isolation level of the library's own statements.
 - `poolers`: Detection of connection poolers.
 - `drivers`: Access to the caller's transaction.
-- `discarded`: The error for events that follow the last commit of a Session or Connection.
+- `discarded`: The error for closing a Session or Connection whose only writes are events.
 - `sqlalchemy_endings`: The closes that SQLAlchemy does not report.
 - `session_connections`: The connections of a Session's transaction.
 - `split_sessions`: The choice of a Session's connection for an event, and the refusal of writes on another.
