@@ -138,7 +138,8 @@ def bind_request(**values: str | int | uuid.UUID | None) -> None:
         elif text != get(name):  # a test that calls a view directly can bind the same value around it
             raise SettingsError(
                 "context.bind_request was called outside a request. Add the middleware of outbox.middleware to the "
-                "application, or write: with context.bind(…):"
+                "application, outside any middleware that calls bind_request: last in FastAPI and Flask, and first in "
+                "Django. In code that serves no request, write: with context.bind(…):"
             )
 
 
