@@ -131,6 +131,7 @@ def _reason_advice(summaries: Iterable[FailureSummary]) -> str:
         advice += (
             "If events with reused versions lead to their key's current state in the producer, requeue them with "
             "--restart-sequence. Otherwise discard them, because they would overwrite a newer state. "
+            "If an event's error names another tenant, follow that error instead. "
         )
     if "payload" in reasons:
         advice += "If a rejected payload is valid, it needs a worker whose handler accepts it. "
