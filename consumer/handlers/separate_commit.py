@@ -13,6 +13,7 @@ import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from functools import partial
+from types import SimpleNamespace
 from typing import Any
 
 from sqlalchemy import AsyncAdaptedQueuePool, Connection, Engine, NullPool, Pool, PoolProxiedConnection, QueuePool, exc
@@ -122,6 +123,8 @@ class _NoWaitView:
 
     def __init__(self, pool: QueuePool) -> None:
         self._viewed = pool
+        # In SQLAlchemy 2.0, an async queue that blocks for zero seconds times out although it has a connection.
+        self._pool = SimpleNamespace(get=lambda _block, _timeout: pool._pool.get(block=False))
 
     def _do_get(self) -> Any:
         record: Any = QueuePool._do_get(self)  # type: ignore[arg-type]  # a view of the pool

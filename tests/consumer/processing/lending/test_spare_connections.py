@@ -14,8 +14,9 @@ from consumer.processing.processor import Processor
 from tests.consumer.processing.application import ASYNC_DRIVERS, SYNC_DRIVERS, Application, error, run
 from tests.support.bank import ADD_NOTE, delivery
 
-#: The event's transaction fills this pool, and a checkout that waits for it fails.
-ONE_CONNECTION = {"pool_size": 1, "max_overflow": 0, "pool_timeout": 0}
+#: The event's transaction fills this pool, and a checkout that waits for it fails. With a timeout of zero, the async
+#: pool of SQLAlchemy 2.0 refuses even an idle connection.
+ONE_CONNECTION = {"pool_size": 1, "max_overflow": 0, "pool_timeout": 0.05}
 
 
 def opened_by(engine):
@@ -46,7 +47,9 @@ def test_full_pool_is_not_awaited(bank, driver):
     assert (len(opened), count_open(opened[1:])) == (4, 0)
 
 
-def test_free_pool_supplies_the_connection(app, bank):
+@pytest.mark.parametrize("driver", [*SYNC_DRIVERS, *ASYNC_DRIVERS])
+def test_idle_connection_of_a_pool_at_its_limit_is_used(bank, driver):
+    app = Application(bank, driver, pool_size=2, max_overflow=0)
     opened = opened_by(app.engine)
 
     def log(event):
