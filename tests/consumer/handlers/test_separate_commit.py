@@ -90,10 +90,10 @@ def test_last_connection_is_taken_just_before_the_checkout(new_shop, database_ur
     shop.engine.connect().close()
     rivals = []
 
-    def get_after_a_rival(*arguments):
+    def get_after_a_rival(*arguments, **options):
         monkeypatch.undo()
         rivals.append(shop.engine.connect())
-        return queue.get(*arguments)
+        return queue.get(*arguments, **options)
 
     monkeypatch.setattr(queue, "get", get_after_a_rival)
     shop.mail.delay()
