@@ -22,6 +22,7 @@ def app(monkeypatch):
     return Consumer("billing", queues=["billing"])
 
 
+@pytest.mark.long
 def test_chain_with_delays_runs_to_its_end_without_nesting(app):
     depths = {}
 

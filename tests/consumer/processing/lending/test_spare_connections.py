@@ -118,6 +118,7 @@ def test_failed_connections_use_up_nothing(bank, failing):
     assert bank.notes == ["kept"]
 
 
+@pytest.mark.long
 def test_delay_and_blocks_have_separate_allowances(bank):
     app = Application(bank, "psycopg", **ONE_CONNECTION)
     scoped = scoped_session(app.Session)

@@ -34,6 +34,7 @@ def test_external_versions_may_be_recorded_and_delivered_in_any_order(catalog, o
     assert (catalog.database.dead, catalog.reported_keys) == ([], [])
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("is_recorded_first", [False, True])
 def test_equal_external_version_with_other_content_is_a_dead_letter(catalog, is_recorded_first):
     catalog.deploy(EXTERNAL)

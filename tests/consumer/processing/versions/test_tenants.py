@@ -33,6 +33,7 @@ def force(catalog):
     return catalog.run_due()
 
 
+@pytest.mark.long
 @every_latest
 @both_forms
 def test_event_that_is_late_by_another_tenants_version_is_applied_only_by_force(catalog, options, batch):
