@@ -21,6 +21,7 @@ from outbox.envelope.validation import key_text
 from outbox.errors import InvalidKey
 from outbox.postgres import drivers
 from outbox.postgres.binding import async_binding_cursor, binding_cursor
+from outbox.postgres.discarded import note_insert
 from outbox.postgres.schema import MissingTablesTranslator
 from outbox.settings.application import stated_schema
 from outbox.test_runners.running_test import running_test
@@ -82,7 +83,10 @@ def first_time(session: SyncCaller, scope: str, key: str | int | uuid.UUID, *, s
             raise _other_tenant_error(scope)
         return is_new
     with MissingTablesTranslator("consumer", schema):
-        if _yields_row(connection, statement, arguments):
+        is_new = _yields_row(connection, statement, arguments)
+        if isinstance(connection, Connection):
+            note_insert(connection, is_event=False)
+        if is_new:
             return True
         if has_tenant and _yields_row(connection, ledger.find_key_of_other_tenant(schema), arguments):
             raise _other_tenant_error(scope)

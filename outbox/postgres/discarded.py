@@ -1,8 +1,9 @@
 """Raise when closing a SQLAlchemy Session or Connection discards events, and nothing else.
 
 A close is also how applications abandon a transaction. It is therefore refused only if events are the only writes of
-the open transaction, and the caller is not failing already. Only a close with uncommitted events asks the server. In a
-handler, the server's locks are those of the whole event, so the handler's view of the connection decides.
+the open transaction, and the caller is not failing already. A key of ``first_time`` only guards the events, so it does
+not count. Only a close with uncommitted events asks the server. In a handler, the server's locks are those of the whole
+event, so the handler's view of the connection decides.
 """
 
 from __future__ import annotations
@@ -24,12 +25,14 @@ if TYPE_CHECKING:
     from sqlalchemy.orm import Session
 
 FIRST_ERROR_STATUS = 400
-#: Whether the transaction has written to our tables, and whether to others. A row lock, a sequence or a temporary
-#: table does not count.
+#: The fields of `Writes`. A row lock, a sequence or a temporary table does not count.
 _WRITES = """
-    SELECT bool_or(is_ours), bool_or(NOT is_ours)
+    SELECT bool_or(for_events), bool_or(for_keys), bool_or(NOT for_events AND NOT for_keys)
     FROM pg_catalog.pg_locks JOIN pg_catalog.pg_class ON oid = relation,
-        LATERAL (SELECT starts_with(relname, 'outbox') OR relname = 'consumer_unique_calls' AS is_ours) AS named
+        LATERAL (
+            SELECT starts_with(relname, 'outbox') OR relname = 'consumer_unique_calls' AS for_events,
+                starts_with(relname, 'processed_messages') AS for_keys
+        ) AS named
     WHERE pid = pg_backend_pid() AND mode = 'RowExclusiveLock' AND relkind IN ('r', 'p', 'f') AND relpersistence <> 't'
 """
 #: Assigns an ID to the transaction, as a write would.
@@ -46,17 +49,24 @@ class Writes(NamedTuple):
     """What an open transaction has written."""
 
     events: bool
+    keys: bool  # of ``first_time``
     others: bool
 
 
 def writes_of(connection: Connection) -> Writes:
     """Ask the database. Raises the driver's error if the transaction has failed."""
     if not drivers.is_postgresql(connection):
-        return Writes(events=False, others=drivers.has_written(connection))
+        return Writes(events=False, keys=False, others=drivers.has_written(connection))
     if view_writes := getattr(connection.connection, "writes", None):  # a handler's view
         return Writes(*view_writes())
-    events, others = connection.exec_driver_sql(_WRITES).one()
-    return Writes(bool(events), bool(others))
+    events, keys, others = connection.exec_driver_sql(_WRITES).one()
+    return Writes(bool(events), bool(keys), bool(others))
+
+
+def note_insert(connection: Connection, *, is_event: bool) -> None:
+    """If the connection is a handler's view, tell it that its latest statement has inserted events, or else a key."""
+    if note := getattr(connection.connection, "note_insert", None):
+        note(is_event=is_event)
 
 
 def has_unflushed_changes(session: Session) -> bool:
@@ -80,8 +90,8 @@ def guard_close(caller: Any, connection: Connection, type: str, is_simulated: Ca
     transaction = connection.get_transaction()
     if transaction is None:  # a listener of its beginning is the caller, or a test has intercepted the event
         return
-    if not is_simulated and (note_event := getattr(connection.connection, "note_event", None)):  # a handler's view
-        note_event()
+    if not is_simulated:
+        note_insert(connection, is_event=True)
     steps = endings.before_close(owner)
     guard = steps.get(__name__)
     if not isinstance(guard, _Guard) or guard.transaction() is not transaction:

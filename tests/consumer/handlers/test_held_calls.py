@@ -13,7 +13,7 @@ import sqlalchemy as sa
 from sqlalchemy.orm import Session, registry, scoped_session, sessionmaker
 from werkzeug.serving import make_server
 
-from consumer import Consumer
+from consumer import Consumer, first_time
 from consumer.testing import eager
 from outbox import InvalidEvent, NoTransaction, context
 from outbox.envelope import decode_json
@@ -83,6 +83,9 @@ class Shop:
 
     def delay(self):
         self.refund.delay(self._number)
+
+    def key(self):
+        first_time(self.session, "webhooks", "evt_1")
 
     def read(self):
         return self.session.get_one(Order, 1)
@@ -171,6 +174,7 @@ CASES = [
     ("lock delay commit", 200, [1]),
     ("update delay commit", 200, [1]),
     ("update delay", REFUSED, []),
+    ("key delay", REFUSED, []),
     ("update delay bad_read", 500, []),
     ("lock delay change abort", 409, []),
     ("read delay rollback", 200, [1]),

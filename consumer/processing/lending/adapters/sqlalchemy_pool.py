@@ -139,7 +139,8 @@ class PooledView:
     def __init__(self, checkouts: Checkouts, connection: LentConnection) -> None:
         self._checkouts = checkouts
         self.dbapi_connection = connection
-        self._event_inserts: list[Work] = []  # the work of each, in the latest transaction that has any
+        #: The work of each insert of events or of a key, and whether it is of events, in the latest such transaction.
+        self._inserts: list[tuple[Work, bool]] = []
 
     def __getattr__(self, name: str) -> Any:
         if name in ("info", "record_info", "_connection_record"):
@@ -159,19 +160,19 @@ class PooledView:
         connection = self.dbapi_connection
         return driver_connection(connection) if connection.loan.driver.is_async else connection
 
-    def note_event(self) -> None:
-        """Tell `writes` that the latest statement has inserted events."""
+    def note_insert(self, *, is_event: bool) -> None:
+        """Tell `writes` that the latest statement has inserted events, or else a key of ``first_time``."""
         if work := self.dbapi_connection.work:
-            if self._event_inserts and self._event_inserts[0].root is not work.root:
-                self._event_inserts.clear()
-            self._event_inserts.append(work)
+            if self._inserts and self._inserts[0][0].root is not work.root:
+                self._inserts.clear()
+            self._inserts.append((work, is_event))
 
-    def writes(self) -> tuple[bool, bool]:
-        """Return whether the open transaction has events, and whether it has other writes, for `discarded`."""
-        view = self.dbapi_connection
-        inserts = [work for work in self._event_inserts if work.root.is_open]
-        has_events = any(not work.is_undone for work in inserts)
-        return has_events, view.write_count > len(inserts)
+    def writes(self) -> tuple[bool, bool, bool]:
+        """Return whether the open transaction has events, keys and other writes, for `discarded`."""
+        inserts = [(work, is_event) for work, is_event in self._inserts if work.root.is_open]
+        has_events = any(is_event and not work.is_undone for work, is_event in inserts)
+        has_keys = any(not is_event for _, is_event in inserts)
+        return has_events, has_keys, self.dbapi_connection.write_count > len(inserts)
 
     def fail_attempt(self, message: str) -> None:
         """Fail the event, even if the handler catches the error of its close."""

@@ -7,7 +7,7 @@ import sqlalchemy as sa
 from sqlalchemy import NullPool, create_engine, text
 from sqlalchemy.orm import Session, scoped_session
 
-from consumer import Consumer, Reject
+from consumer import Consumer, Reject, first_time
 from outbox import Event, NoTransaction, SettingsError, record
 from tests.consumer.processing.application import Application, run
 from tests.support.bank import ADD_NOTE, Note
@@ -29,6 +29,7 @@ STEPS = {
     "lock": lambda session: session.execute(sa.text("SELECT 1 FROM wallets FOR UPDATE")),
     "record": lambda session: record(session, Event(**EVENT)),
     "enqueue": follow_up.enqueue,
+    "key": lambda session: first_time(session, "webhooks", "evt_1"),
     "commit": lambda session: session.commit(),
     "rollback": Session.rollback,
     "savepoint": Session.begin_nested,
@@ -54,6 +55,11 @@ def perform(app, steps):
         ("record commit record", True),
         ("commit savepoint record release", True),
         ("commit savepoint record undo record", True),
+        ("key enqueue", True),
+        ("key commit key enqueue", True),
+        ("key", False),
+        ("key write enqueue", False),
+        ("key savepoint record undo", False),
         ("write record commit", False),
         ("record commit read", False),
         ("record commit write record", False),
