@@ -1,6 +1,7 @@
 """The token login of `outbox dashboard`.
 
 * Logging in with the token begins a session, which ends at logout, after 12 hours, or when the process exits.
+* The tabs of a browser share one session. Logging in again keeps it, because the forms of the open tabs belong to it.
 * Requests with an unknown Host name are rejected, which prevents DNS rebinding.
 """
 
@@ -23,7 +24,7 @@ from outbox import clock
 from outbox.settings import DashboardSettings
 
 #: Endpoints that need no login.
-_PUBLIC_ENDPOINTS = frozenset({"login", "static"})
+_PUBLIC_ENDPOINTS = frozenset({"login", "logout", "static"})
 _SESSION_LIFETIME = timedelta(hours=12)
 #: Maximum characters of the URL saved during login. It shares the session cookie, and browsers drop cookies over 4096
 #: bytes.
@@ -110,22 +111,20 @@ def require_login(app: Flask, settings: DashboardSettings, token: str) -> None:
     def is_logged_in() -> bool:
         return sessions.is_active(session.get("id", ""))
 
-    def log_out() -> None:
-        sessions.end(session.get("id", ""))
-        session.clear()
-
     @app.before_request
     def check_request() -> ResponseReturnValue | None:
         if not _is_allowed_host(request.host, public_url.hostname):
             abort(421)
+        is_cross_site = request.method == "GET" and request.headers.get("Sec-Fetch-Site") == "cross-site"
+        if is_cross_site and request.endpoint != "static" and not is_logged_in():
+            # Cross-site navigation omits the SameSite cookie. The browser sends it when this page reloads itself.
+            # The token link takes this detour too, or it would replace a session that it cannot see.
+            return render_template("reload.html")
         if request.endpoint in _PUBLIC_ENDPOINTS:
             return None
         if not is_logged_in():
             if request.method != "GET":
                 abort(401)
-            if request.headers.get("Sec-Fetch-Site") == "cross-site":
-                # Cross-site navigation omits the SameSite cookie. The browser sends it when this page reloads itself.
-                return render_template("reload.html")
             next_url = "/" + request.url.removeprefix(request.host_url)  # preserves escapes, such as of newlines
             is_page = request.endpoint and not is_refresh()
             if is_page and len(next_url) <= _MAX_NEXT_URL_LENGTH:
@@ -149,15 +148,21 @@ def require_login(app: Flask, settings: DashboardSettings, token: str) -> None:
         if not hmac.compare_digest(submitted.strip().encode(errors="replace"), token.encode()):
             limiter.record_failure(address)
             return render_template("login.html", error="Invalid token."), 403
+        if is_logged_in():
+            # This allows no session fixation. Only the token begins a session, so whoever could plant an active one
+            # already has all the access that a login grants. Its expiry is not extended.
+            return redirect(url_for("overview"), 303)
         next_url = session.get("next_url")
-        log_out()
+        session.clear()  # also discards the CSRF secret, which may have been planted
         session["id"] = sessions.begin()
         session.permanent = True
         return redirect(next_url or url_for("overview"), 303)
 
     @app.post("/logout")
     def logout() -> ResponseReturnValue:
-        log_out()
+        if is_logged_in():  # otherwise the response could delete a cookie that the browser has withheld
+            sessions.end(session["id"])
+            session.clear()
         return redirect(url_for("login"), 303)
 
 

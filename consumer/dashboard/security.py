@@ -23,7 +23,7 @@ _HEADERS = {
     "Cross-Origin-Opener-Policy": "same-origin",
     "Cross-Origin-Resource-Policy": "same-origin",
 }
-#: Endpoints that accept a POST without write access.
+#: Endpoints that accept a POST without write access or a CSRF token.
 SESSION_ENDPOINTS = frozenset({"login", "logout"})
 
 
@@ -69,7 +69,12 @@ def protect(app: Flask, *, read_only: bool) -> None:
         if request.headers.get("Sec-Fetch-Site") in ("same-site", "cross-site"):
             raise CSRFError
 
-    CSRFProtect(app)
+    csrf = CSRFProtect(app)
+    # A CSRF token belongs to one session, but these forms must work in a tab that was opened before it began. A forged
+    # login needs the login token, which is a secret itself, and a forged logout changes no data. The check of
+    # Sec-Fetch-Site above still covers both.
+    for endpoint in SESSION_ENDPOINTS & app.view_functions.keys():
+        csrf.exempt(app.view_functions[endpoint])
 
     @app.after_request
     def add_security_headers(response: Response) -> Response:

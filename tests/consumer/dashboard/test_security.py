@@ -23,16 +23,15 @@ def test_pages_require_login() -> None:
     for path in ("/", "/topics", "/dead/", "/dead/wallet/", "/jobs/", "/workers", "/doctor", *ACTION_PATHS):
         response = browser.get(path)
         assert (response.status_code, response.location) == (303, "/login"), path
-        assert browser.post(path, data=csrf_field(browser.get("/login"))).status_code in (401, 405), path
+        assert browser.post(path).status_code in (401, 405), path
 
 
 def test_login_redirects_to_the_requested_page() -> None:
     browser = client()
     browser.get("/topics?x=1")
-    form = csrf_field(browser.get("/login"))
-    wrong = browser.post("/login", data=form | {"token": TOKEN[:-1]})
+    wrong = browser.post("/login", data={"token": TOKEN[:-1]})
     assert (wrong.status_code, 'role="alert"' in wrong.text) == (403, True)
-    right = browser.post("/login", data=form | {"token": TOKEN})
+    right = browser.post("/login", data={"token": TOKEN})
     assert (right.status_code, right.location) == (303, "/topics?x=1")
     cookie = right.headers["Set-Cookie"]
     assert "HttpOnly" in cookie
@@ -64,8 +63,7 @@ def test_login_never_redirects_to_another_site() -> None:
 def test_unusual_requested_url_does_not_break_login(path: str, location: str) -> None:
     browser = client()
     browser.get(path)
-    form = csrf_field(browser.get("/login"))
-    response = browser.post("/login", data=form | {"token": TOKEN})
+    response = browser.post("/login", data={"token": TOKEN})
     assert (response.status_code, response.location) == (303, location)
 
 
@@ -145,3 +143,45 @@ def test_refresh_of_another_tab_does_not_choose_the_page_after_the_login():
     browser.get("/topics")
     browser.get("/outages", headers={"X-Refresh": "1"})
     assert browser.get(f"/login?token={TOKEN}").location == "/topics"
+
+
+def test_second_click_on_log_in_keeps_the_session_of_the_first():
+    browser = client()
+    browser.get("/login")
+    first, second = (browser.post("/login", data={"token": TOKEN}) for _ in range(2))
+    assert (first.location, second.location) == ("/", "/")
+    assert "Set-Cookie" not in second.headers
+    assert browser.post("/login", data={"token": "guess"}).status_code == 403
+
+
+def test_cookie_from_before_a_login_gains_no_access():
+    browser = log_in(client())
+    name = browser.application.config["SESSION_COOKIE_NAME"]
+    fields = csrf_field(browser.get("/topics")) | {"name": "wallet", "shown": 1}
+    planted = browser.get_cookie(name).value
+    browser.post("/logout", data=fields)
+    browser.set_cookie(name, planted)
+    log_in(browser)
+    assert browser.post("/consumers/pause", data=fields).status_code == 400
+    browser.set_cookie(name, planted)
+    assert browser.get("/topics").location == "/login"
+
+
+def test_log_out_on_a_page_of_an_earlier_session_ends_the_current_one():
+    browser = log_in(client())
+    earlier = csrf_field(browser.get("/topics"))
+    browser.post("/logout", data=earlier)
+    log_in(browser)
+    assert browser.post("/logout", data=earlier).location == "/login"
+    assert browser.get("/topics").location == "/login"
+
+
+@pytest.mark.parametrize("site", ["same-site", "cross-site"])
+def test_form_of_another_site_cannot_log_in_or_out(site):
+    browser = client()
+    headers = {"Sec-Fetch-Site": site}
+    assert browser.post("/login", data={"token": TOKEN}, headers=headers).status_code == 400
+    assert "Set-Cookie" not in browser.post("/logout").headers, "a request without the cookie must not delete it"
+    log_in(browser)
+    assert browser.post("/logout", headers=headers).status_code == 400
+    assert browser.get("/topics").status_code == 200
