@@ -1,4 +1,4 @@
-"""Follow "Convert old recordings" in docs/how-to/upgrade.md, with each tool that migrates."""
+"""Follow "Convert old recordings" in CHANGELOG.md, with each tool that migrates."""
 
 import re
 import sys
@@ -86,7 +86,7 @@ def test_generated_column_keeps_the_payloads(geometry_server, revisions, has_sec
         with pytest.raises(SchemaError, match="column track"):
             schema.upgrade(url, "outbox")
 
-        db.execute(shown("docs/how-to/upgrade.md", "geojson"))
+        db.execute(shown("docs/reference/recorded-tables.md", "geojson"))
         assert payloads(db) == before
         schema.upgrade(url, "outbox")
         assert payloads(db) == before
