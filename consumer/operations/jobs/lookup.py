@@ -11,7 +11,7 @@ from collections.abc import Collection, Iterable, Iterator, Sequence
 from contextlib import closing, contextmanager
 from dataclasses import dataclass, replace
 from difflib import get_close_matches
-from itertools import islice
+from itertools import count, islice
 
 from consumer.ledger import Connection, FailedMessage, Operations, Selection, registered_queues
 from consumer.ledger.admission import JOB_STATUS
@@ -168,7 +168,7 @@ class JobAdmin:
         return SettingsError(f"there is no {kind} {name!r}{hint}{similar}; see: outbox queues")
 
     def jobs(self, queue: str, status: str, type: str | None = None) -> Iterator[ListedJob]:
-        """Yield the jobs with a status and, if given, a type. Jobs selected by type may lack their payloads.
+        """Yield the jobs with a status and, if given, a type. They may lack their payloads and results.
 
         Raises:
             TransportError: Redis is required and unavailable.
@@ -176,28 +176,33 @@ class JobAdmin:
         if status in STORED:
             yield from self.stored_jobs(queue, status, Selection(type=type))
             return
-        seen, after = set[uuid.UUID](), 0
-        while page := self.lists.jobs(queue, status, _PAGE, after):
+        seen = set[uuid.UUID]()
+        last_by_outbox: dict[str | None, uuid.UUID] = {}
+        for offset in count(0, _PAGE):
+            # Pages overlap by one job. If it is missing, the list has ended, or earlier jobs have left and moved it.
+            page = self.lists.jobs(queue, status, _PAGE + 1, offset)
+            if not page or not {job.id for job in page}.issuperset(last_by_outbox.values()):
+                break
             matching = [job for job in page if type is None or type_of(job) == type]
             outdated = self.outdated(queue, status, [str(job.id) for job in matching])
-            for job in matching:
-                if job.id not in seen and str(job.id) not in outdated:  # concurrent inserts shift the pages
-                    yield job
+            yield from (job for job in matching if job.id not in seen and str(job.id) not in outdated)
             seen.update(job.id for job in page)
-            after += _PAGE
+            last_by_outbox = {job.outbox: job.id for job in page}
             # Pages include the payloads, so they suit only a common type. A scan costs far less per job.
-            if type is not None and not matching and status in ("ready", "delayed"):
-                yield from self._scan_for_type(queue, status, type, seen)
-                return
+            if not matching:
+                break
+        yield from self._scan(queue, status, type, seen)
 
-    def _scan_for_type(self, queue: str, status: str, type: str, seen: Collection[uuid.UUID]) -> Iterator[JobState]:
-        """Yield the queued jobs of a type that are not in `seen`, without the fields that may be large."""
-        ids = [job_id for job_id, its_type in self.lists.bulk.types(queue, status).items() if its_type == type]
+    def _scan(self, queue: str, status: str, type: str | None, seen: Collection[uuid.UUID]) -> Iterator[JobState]:
+        """Yield the jobs that are not in `seen`, without the fields that may be large."""
+        types = self.lists.bulk.types(queue, status)
+        unseen = types.keys() - map(str, seen)
+        ids = [job_id for job_id, its_type in types.items() if job_id in unseen and type in (None, its_type)]
         for first in range(0, len(ids), _PAGE):
             page = ids[first : first + _PAGE]
             outdated = self.outdated(queue, status, page)
             for job in self.lists.bulk.states(queue, page):
-                if job.status == status and job.id not in seen and str(job.id) not in outdated:
+                if job.status == status and str(job.id) not in outdated:
                     yield job
 
     def stored_jobs(self, queue: str, status: str, selection: Selection) -> Iterator[tuple[str, str, FailedMessage]]:

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import json
 import uuid
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import suppress
-from typing import Final
+from typing import Final, Literal, NamedTuple
 
 from outbox.transport.queue.codec import decode_text, encode_outcomes, parse_job_state
 from outbox.transport.queue.scripts import INSPECT, SETTLE, QueueScripts
@@ -15,6 +15,21 @@ from outbox.transport.types import JobState, Settled
 #: Jobs per request of `BulkJobs.types`.
 _SCAN_JOBS: Final = 1000
 _CANCELLED: Final = Settled("cancelled")
+
+#: A job's ID, its type or False if it does not match the request, and its rank.
+_Entry = tuple[str, str | Literal[False], int]
+
+
+class ScannedJob(NamedTuple):
+    """A result of `BulkJobs.listing`.
+
+    Attributes:
+        position: A unique sort key, which is constant while the job keeps its status: the priority of a ready job, a
+            rank in milliseconds, and the ID. It follows the listing order, except within one millisecond.
+    """
+
+    type: str
+    position: tuple[int, int, str]
 
 
 class BulkJobs:
@@ -48,21 +63,48 @@ class BulkJobs:
             added_by_ms: Omit jobs that were enqueued after this result of `now_ms`.
             ready_by_ms: Omit jobs that were still delayed at this result of `now_ms`.
         """
+        return {job_id: type for job_id, type, _, _ in self._scan(queue, status, added_by_ms, ready_by_ms)}
+
+    def listing(self, queue: str, status: str) -> dict[str, ScannedJob]:
+        """Like `types`, with each job's position."""
+        jobs = self._scan(queue, status, None, None)
+        return {job_id: ScannedJob(type, (priority, rank, job_id)) for job_id, type, priority, rank in jobs}
+
+    def _scan(
+        self, queue: str, status: str, added_by_ms: int | None, ready_by_ms: int | None
+    ) -> Iterator[tuple[str, str, int, int]]:
+        """Yield the ID, type, priority (0 is the highest) and rank of each matching job, possibly more than once."""
         bounds = ["" if bound is None else bound for bound in (added_by_ms, ready_by_ms)]
-        types: dict[str, str] = {}
         for stream in self.streams(queue):
-            for priority in ("high", "normal", "low") if status == "ready" else ("",):
-                # Workers take jobs from the head, so a scan from that end would skip some. This one may see some twice.
-                chunks: list[Iterable[tuple[str, str]]] = []
-                has_more = True
-                while has_more:
-                    skip = len(chunks) * _SCAN_JOBS
-                    arguments = status, priority, skip, _SCAN_JOBS, *bounds
-                    has_more, ids, names = self._scripts.on_queue(stream, INSPECT, "types", *arguments)
-                    chunks.append(zip(_parse(ids), _parse(names), strict=True))
-                for chunk in reversed(chunks):
-                    types.update(chunk)
-        return types
+            for priority, name in enumerate(("high", "normal", "low") if status == "ready" else ("",)):
+                for chunk in reversed(self._read_from_tail(stream, status, name, bounds)):
+                    yield from ((job_id, type, priority, rank) for job_id, type, rank in chunk if type is not False)
+
+    def _read_from_tail(
+        self, stream: str, status: str, priority: str, bounds: Sequence[int | str]
+    ) -> list[list[_Entry]]:
+        """Return overlapping chunks of one list, last first, with every job that stays in it meanwhile.
+
+        Redis addresses a chunk by its offset. Offsets from the tail do not change when workers take jobs, but they do
+        when a job is cancelled. A chunk therefore counts only if it ends with a job that has been read already.
+        """
+        chunks: list[list[_Entry]] = []
+        seen = set[str]()
+        step = _SCAN_JOBS - 1
+        skip = 0
+        while True:
+            arguments = status, priority, skip, _SCAN_JOBS, *bounds
+            has_more, *arrays = self._scripts.on_queue(stream, INSPECT, "types", *arguments)
+            chunk = _parse_entries(arrays)
+            ids = [job_id for job_id, _, _ in chunk]
+            if skip and not (ids and ids[-1] in seen):
+                skip -= step
+                continue
+            chunks.append(chunk)
+            if not has_more:
+                return chunks
+            seen.update(ids)
+            skip += step
 
     def types_among(
         self, queue: str, status: str, ids: Sequence[str], added_by_ms: int | None, ready_by_ms: int | None
@@ -73,8 +115,8 @@ class BulkJobs:
         for stream in self.streams(queue):
             for first in range(0, len(ids), _SCAN_JOBS):
                 arguments = status, "", 0, 0, *bounds, *ids[first : first + _SCAN_JOBS]
-                _, found, names = self._scripts.on_queue(stream, INSPECT, "types", *arguments)
-                types.update(zip(_parse(found), _parse(names), strict=True))
+                _, *arrays = self._scripts.on_queue(stream, INSPECT, "types", *arguments)
+                types.update((job_id, type) for job_id, type, _ in _parse_entries(arrays) if type is not False)
         return types
 
     def states(self, queue: str, ids: Sequence[str]) -> list[JobState]:
@@ -111,6 +153,6 @@ class BulkJobs:
         return previous
 
 
-def _parse(array: bytes) -> Iterable[str]:
-    values: Iterable[str] = json.loads(array.decode(errors="replace"))
-    return values
+def _parse_entries(arrays: Iterable[bytes]) -> list[_Entry]:
+    ids, types, ranks = (json.loads(array.decode(errors="replace")) for array in arrays)
+    return list(zip(ids, types, ranks, strict=True))

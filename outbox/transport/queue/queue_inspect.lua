@@ -15,8 +15,9 @@
 -- 'running'  ARGV[2…] IDs. Returns those of the jobs that are running.
 -- 'types'  ARGV[2] status, ARGV[3] priority of ready jobs, ARGV[4] offset from the tail, ARGV[5] limit, ARGV[6] latest
 --          enqueue time, ARGV[7] latest promotion (each '' for any). The offset and limit apply only to ready
---          and delayed jobs. Returns {1 if there may be more, IDs, their types}, as JSON arrays ({} if empty), which
---          clients parse fastest. If ARGV[8…] are IDs, it reads only those jobs, and ignores ARGV[3] to ARGV[5].
+--          and delayed jobs. Returns {1 if there may be more, IDs, their types, their ranks}, as JSON arrays ({} if
+--          empty), which clients parse fastest. The type is false if the ID does not match. If ARGV[8…] are IDs, it
+--          reads only those jobs, and ignores ARGV[3] to ARGV[5].
 
 local n, time = sizes(), clock()
 
@@ -35,20 +36,28 @@ if ARGV[1] == 'types' then
   local named = #ARGV > 7 and {unpack(ARGV, 8)}
   local chunk = not named and (status == 'ready' and call('LRANGE', list_of(ARGV[3]), last - limit + 1, last)
     or status == 'delayed' and call('ZRANGE', delayed, last - limit + 1, last))
-  local ids, types, count, pcall = {}, {}, 0, redis.pcall
-  for _, id in ipairs(named or chunk or unqueued(status)) do  -- runs for every job of a backlog, so it avoids calls
-    local found = pcall('HMGET', job .. id, ':status', ':added', 'type', ':due', ':since', ':by')
+  local ids, types, ranks, pcall = named or chunk or unqueued(status), {}, {}, redis.pcall
+  for at, id in ipairs(ids) do  -- runs for every job of a backlog, so it avoids calls
+    local found = pcall('HMGET', job .. id, ':status', ':added', 'type', ':due', ':since', ':by', 'lifo')
+    local due, since = tonumber(found[4]), tonumber(found[5])
     -- A delayed job stays so until a worker promotes it. Once it has been claimed, ':since' no longer says when.
-    local promoted = tonumber(found[4]) and tonumber(found[6] and found[4] or found[5])
+    local promoted = due and (found[6] and due or since)
     local is_later = added_by and (tonumber(found[2]) or 0) > added_by or ready_by and (promoted or 0) > ready_by
-    if found[1] == status and #id == 36 and not is_later then
-      count = count + 1
-      ids[count], types[count] = id, found[3] or ''
+    types[at] = found[1] == status and #id == 36 and not is_later and (found[3] or '')
+    -- The rank ascends in listing order, and is constant while the job keeps its status.
+    if status == 'delayed' then
+      ranks[at] = due or 0
+    elseif status == 'running' then
+      ranks[at] = 0
+    elseif status == 'ready' and not found[6] and found[7] ~= '1' then
+      ranks[at] = since or 0
+    else  -- newest first: finished jobs, and the LIFO and released jobs, which are pushed to the head of their list
+      ranks[at] = -(since or 0)
     end
   end
-  return {chunk and #chunk == limit and 1 or 0, cjson.encode(ids), cjson.encode(types)}
+  return {chunk and #chunk == limit and 1 or 0, cjson.encode(ids), cjson.encode(types), cjson.encode(ranks)}
 elseif ARGV[1] == 'summaries' then
-  local names = {':status', ':since', ':added', ':due', ':count', ':by', ':error',
+  local names = {':status', ':since', ':added', ':due', ':count', ':attempts', ':by', ':error',
     'type', 'subject', 'priority', 'outboxcontext'}
   local found = {}
   for at = 2, #ARGV do
@@ -56,7 +65,8 @@ elseif ARGV[1] == 'summaries' then
     for field, name in ipairs(names) do
       if values[field] then fields[#fields + 1], fields[#fields + 2] = name, values[field] end
     end
-    if values[1] then found[#found + 1] = {ARGV[at], '', fields} end
+    local deadline = values[1] == 'running' and call('ZSCORE', claims, ARGV[at]) or ''
+    if values[1] then found[#found + 1] = {ARGV[at], deadline, fields} end
   end
   return found
 elseif ARGV[1] == 'running' then

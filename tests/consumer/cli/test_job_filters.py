@@ -225,3 +225,21 @@ def test_listing_a_rare_task_does_not_page_through_the_other_jobs(jobs, worker, 
     assert (len(expected), pages.call_count, scans.call_count) == (4, 2, 1)
     assert len(jobs.json("list", "mail", "--status", status, "--type", "send", "--limit", "20")) == 20
     assert scans.call_count == 1  # a common task needs no scan
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("leaving", [1, 4])
+def test_listing_skips_no_job_if_earlier_ones_leave(jobs, worker, monkeypatch, leaving):
+    monkeypatch.setattr("consumer.operations.jobs.lookup._PAGE", 3)
+    surveys(jobs, 12)
+    expected = jobs.json("list", "mail", "--status", "ready")
+    read = ListTransport.jobs
+
+    def read_and_cancel(lists, queue, status, limit, after=0):
+        page = read(lists, queue, status, limit, after)
+        if not after:
+            lists.bulk.cancel(queue, [job.id for job in page[:leaving]])
+        return page
+
+    monkeypatch.setattr(ListTransport, "jobs", read_and_cancel)
+    assert jobs.json("list", "mail", "--status", "ready") == expected

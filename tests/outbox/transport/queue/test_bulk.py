@@ -13,6 +13,7 @@ from outbox import Job
 from outbox.embedded import ValkeyServer
 from outbox.transport import ListTransport, Settled
 from outbox.transport.queue import bulk
+from tests.support.waiting import eventually
 
 
 @pytest.fixture
@@ -61,6 +62,39 @@ def test_scan_skips_no_job_while_workers_and_producers_run(lists, monkeypatch):
     still_ready = [str(job.id) for job in jobs if lists.job("mail", job.id).status == "ready"]
     assert 10 < len(still_ready) < 40
     assert [job_id for job_id in found if job_id in still_ready] == still_ready
+
+
+@pytest.mark.parametrize("run_at", [None, timedelta(days=1)], ids=["ready", "delayed"])
+def test_scan_skips_no_job_if_those_that_it_has_read_are_cancelled(lists, monkeypatch, run_at):
+    monkeypatch.setattr(bulk, "_SCAN_JOBS", 5)
+    enqueue(lists, 20, run_at=run_at, priority="high")
+    run = lists._scripts.on_queue
+    requests = []
+
+    def run_and_cancel(stream, script, mode, *arguments):
+        reply = run(stream, script, mode, *arguments)
+        requests.append(mode)
+        if mode == "types" and requests.count("types") == 2:
+            lists.bulk.cancel("mail", [job.id for job in jobs[-7:]])
+        return reply
+
+    status = "delayed" if run_at else "ready"
+    jobs = lists.jobs("mail", status)
+    monkeypatch.setattr(lists._scripts, "on_queue", run_and_cancel)
+    assert list(lists.bulk.types("mail", status))[:13] == [str(job.id) for job in jobs[:13]]
+
+
+def test_positions_follow_the_order_in_which_jobs_run(lists):
+    def in_next_millisecond(**options):
+        started = lists.bulk.now_ms("mail")
+        eventually(lambda: lists.bulk.now_ms("mail") > started)
+        return enqueue(lists, 1, **options)
+
+    for options in ({"priority": "low"}, {}, {}, {"lifo": True}, {"lifo": True}, {}, {"priority": "high"}):
+        in_next_millisecond(**options)
+    listed = lists.bulk.listing("mail", "ready")
+    assert sorted(listed, key=lambda job_id: listed[job_id].position) == list(lists.bulk.types("mail", "ready"))
+    assert len(listed) == 7
 
 
 @pytest.mark.parametrize("share", [0.005, 0.1], ids=["sparse", "dense"])
