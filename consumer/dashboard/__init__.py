@@ -21,7 +21,8 @@ or diagnostics of their own. Requires the `dashboard` extra.
 - `event_types`: the consumers that handle or ignore each type of a topic.
 - `problems`: the overview's problems and their links.
 - `charts`: the geometry of bar charts.
-- `formatting`: template filters, paging and sparklines.
+- `paging`: the rule that divides every list into pages.
+- `formatting`: template filters, request parameters and sparklines.
 """
 
 from outbox.errors import SettingsError

@@ -12,18 +12,18 @@ import psycopg
 from flask import Blueprint, flash, render_template, request, url_for
 from flask.typing import ResponseReturnValue
 
-from consumer.dashboard import actions, summary
+from consumer.dashboard import actions, paging, summary
 from consumer.dashboard.cache import CachedQuery
 from consumer.dashboard.charts import bar_chart
 from consumer.dashboard.database import QUERY_TIMEOUT_SECONDS, ConsumerDatabases, ConsumerElsewhere
-from consumer.dashboard.formatting import position, posted_time
+from consumer.dashboard.formatting import posted_time
 from consumer.dashboard.idle import Idle, IdleConsumers, report_idle
 from consumer.dashboard.payloads import redact
 from consumer.dashboard.security import acting_user
 from consumer.ledger import Connection, Operations, Selection
 from consumer.ledger.operator.activity import Activity, PeriodCounts
 from consumer.ledger.operator.inspection import schedules
-from consumer.ledger.operator.selection import BlockedKey, ErrorGroup, FailedMessage
+from consumer.ledger.operator.selection import ErrorGroup
 from consumer.ledger.pauses import list_pauses
 from consumer.ledger.schedules import SCHEDULED, Schedules
 from consumer.operations.pauses import MAX_REASON_LENGTH, set_paused
@@ -53,8 +53,8 @@ class Details:
     read_at: datetime
     idle: Idle | None
     groups: list[ErrorGroup]
-    waiting: list[FailedMessage]
-    blocked: list[BlockedKey]
+    waiting: paging.Page
+    blocked: paging.Page
     schedules: list[ScheduleSummary]
 
 
@@ -84,11 +84,11 @@ def create_blueprint(
 
     @blueprint.get("/<name>/")
     def consumer(name: str) -> ResponseReturnValue:
-        status, after, offset = snapshot.get(), position("after") or 0, position("offset") or 0
+        status = snapshot.get()
         state, details, counts, errors = summary.states(status.value).get(name), None, None, []
         by_minute = request.args.get("chart") == "hour"
         try:
-            details = _read_details(databases, idle_consumers, name, after, offset)
+            details = _read_details(databases, idle_consumers, name)
         except (psycopg.Error, OutboxError) as error:
             if state is None and isinstance(error, ConsumerElsewhere):
                 raise
@@ -117,8 +117,6 @@ def create_blueprint(
             by_minute=by_minute,
             errors=errors,
             limit=_ROWS,
-            after=after,
-            offset=offset,
             max_reason_length=MAX_REASON_LENGTH,
             bar_chart=bar_chart,
         )
@@ -191,20 +189,20 @@ def _read_pauses(connection: Connection, schema: str) -> dict[str, Pause | None]
     return {**dict.fromkeys(Operations("", schema).registered_consumers(connection)), **list_pauses(connection, schema)}
 
 
-def _read_details(
-    databases: ConsumerDatabases, idle_consumers: IdleConsumers, name: str, after: int, offset: int
-) -> Details:
+def _read_details(databases: ConsumerDatabases, idle_consumers: IdleConsumers, name: str) -> Details:
+    (after,) = paging.cursor("after", int) or (0,)
     with databases.open(name) as (connection, operations), response_timeout(connection, QUERY_TIMEOUT_SECONDS):
         read_at = operations.now(connection)
         with connection.transaction():
             waiting = list(operations.waiting(connection, Selection(blocked=False, after=after, limit=_ROWS + 1)))
+        blocked = operations.blocked_keys(connection, _ROWS + 1, paging.cursor("blocked_after", int, str, str))
         groups = operations.error_groups(connection, Selection(blocked=False), waiting=True)
         return Details(
             read_at,
             idle_consumers.find(connection, operations.schema, name),
             [group for group in groups if group.error != SCHEDULED],  # these jobs have not failed
-            waiting,
-            operations.blocked_keys(connection, _ROWS + 1, offset),
+            paging.query_page(waiting, "after", _ROWS, lambda row: (row.number,)),
+            paging.query_page(blocked, "blocked_after", _ROWS, lambda key: (key.behind, key.topic, key.key)),
             (schedules(connection, operations.schema) or {}).get(name, []),
         )
 

@@ -8,10 +8,9 @@ from typing import Any, Final
 from flask import Blueprint, abort, render_template, request
 from flask.typing import ResponseReturnValue
 
-from consumer.dashboard import search
+from consumer.dashboard import paging, search
 from consumer.dashboard.database import QUERY_TIMEOUT_SECONDS, ConsumerDatabases
 from consumer.dashboard.failure_actions import add_actions
-from consumer.dashboard.formatting import position
 from consumer.dashboard.idle import IdleConsumers
 from consumer.ledger import Connection, Operations, Selection
 from consumer.ledger.operator.inspection import count_dead_letters
@@ -44,8 +43,7 @@ def create_blueprint(databases: ConsumerDatabases, idle_consumers: IdleConsumers
         page = render_template(
             "dead_letters.html",
             name=name,
-            dead_letters=rows[:_PAGE_SIZE],
-            has_more=len(rows) > _PAGE_SIZE,
+            page=paging.query_page(rows, "after", _PAGE_SIZE, lambda row: (row.number,)),
             search=filters,
             hints=hints,
             groups=groups,
@@ -85,7 +83,8 @@ def _find(
 ) -> tuple[list[FailedMessage], list[ErrorGroup]]:
     """Return a page of the matching dead letters, with one more if there is a next page, and the groups of all."""
     selection = search.select(connection, operations, filters)
-    page = replace(selection, after=position("after") or 0, limit=_PAGE_SIZE + 1)
+    (after,) = paging.cursor("after", int) or (0,)
+    page = replace(selection, after=after, limit=_PAGE_SIZE + 1)
     with connection.transaction():
         rows = list(operations.dead_letters(connection, page))
     return rows, operations.error_groups(connection, selection)

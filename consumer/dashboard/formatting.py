@@ -1,16 +1,14 @@
-"""Template filters, paging and sparklines."""
+"""Template filters, request parameters and sparklines."""
 
 from __future__ import annotations
 
 import re
-from collections.abc import Sequence
-from dataclasses import dataclass
 from datetime import UTC, datetime
-from urllib.parse import urlencode
 
 from flask import Flask, request
 from markupsafe import Markup, escape
 
+from consumer.dashboard.paging import list_page
 from consumer.operations.views import (
     describe_attempts,
     field_pairs,
@@ -44,7 +42,7 @@ def configure_templates(app: Flask) -> None:
         job_status=describe_job_status,
         job_summary=job_summary,
         lines=_lines,
-        page=_page,
+        page=list_page,
         precise_time=_precise_time,
         rate=_rate,
         reason=describe_reason,
@@ -105,17 +103,6 @@ def _time(instant: datetime | str | None) -> str:
     return Markup('<time datetime="{}">{}</time>').format(utc.isoformat(), utc.strftime("%Y-%m-%d %H:%M:%S UTC"))
 
 
-@dataclass(frozen=True, slots=True)
-class Page:
-    """A part of a list. `first` counts from 1, and the URLs of the adjacent pages are None at the ends."""
-
-    rows: Sequence[object]
-    first: int
-    total: int
-    previous: str | None
-    next: str | None
-
-
 def position(parameter: str) -> int | None:
     """Return a request parameter that bounds a list, limited to what a bigint and a Lua number can hold."""
     number = request.values.get(parameter, type=int)
@@ -126,18 +113,6 @@ def posted_time(field: str) -> datetime | None:
     """Return a form field that holds a time with its offset, or None if it holds anything else."""
     time = request.form.get(field, type=datetime.fromisoformat)
     return time if time and time.tzinfo else None
-
-
-def _page(rows: Sequence[object], parameter: str, size: int) -> Page:
-    """Return the page whose number is in a query parameter, or the last one if the list has become shorter."""
-    last = max(1, -(-len(rows) // size))
-    number = max(1, min(request.args.get(parameter, 1, type=int), last))
-
-    def url(other: int) -> str | None:
-        return "?" + urlencode(request.args.to_dict() | {parameter: other}) if 1 <= other <= last else None
-
-    start = (number - 1) * size
-    return Page(rows[start : start + size], start + 1, len(rows), url(number - 1), url(number + 1))
 
 
 #: Sparkline size in SVG user units.

@@ -15,7 +15,7 @@ from flask import Blueprint, abort, flash, redirect, render_template, request, u
 from flask.typing import ResponseReturnValue
 from werkzeug.exceptions import HTTPException
 
-from consumer.dashboard import actions, summary
+from consumer.dashboard import actions, paging, summary
 from consumer.dashboard.cache import CachedQuery
 from consumer.dashboard.database import ConsumerDatabases, ConsumerElsewhere
 from consumer.dashboard.formatting import position
@@ -30,6 +30,7 @@ from consumer.operations.jobs.by_task import (
     QueueContents,
     SelectedJobs,
     cancel_selected,
+    position_types,
     select,
 )
 from consumer.operations.jobs.lookup import STORED
@@ -71,7 +72,7 @@ def create_blueprint(
             counts = {each: contents.counts(each) for each in _known_statuses(admin, has_ledger)}
             totals = {each: by_task[task] if task else by_task.total() for each, by_task in counts.items()}
             status = status or _default_status(totals)
-            jobs, after = contents.page(status, task, position("after") or 0, _PAGE_SIZE)
+            jobs, last = contents.page(status, task, paging.cursor("after", *position_types(status)), _PAGE_SIZE)
             idle = _find_idle(idle_consumers, admin, queue) if has_ledger else None
         return render_template(
             "jobs.html",
@@ -85,8 +86,7 @@ def create_blueprint(
             max_tasks=_TASKS,
             is_live=sum(by_task.total() for by_task in counts.values()) <= _LIVE_JOBS,
             cancellable=CANCELLABLE if has_ledger and not admin.redis_error else (),
-            listed=jobs,
-            after=after,
+            page=paging.linked_page(jobs, "after", last, status=status),
             idle=idle,
             redis_error=admin.redis_error,
         )

@@ -197,14 +197,16 @@ class Operations(ConsumerQueries):
             connection.execute("SELECT set_config('enable_sort', 'off', true), set_config('jit', 'off', true)")
             return [ErrorGroup(*row) for row in self._run(connection, statement, parameters, binary=True)]
 
-    def blocked_keys(self, connection: Connection, limit: int, offset: int = 0) -> list[BlockedKey]:
-        """Return up to `limit` keys that have parked events, those with the most first, after skipping `offset`.
+    def blocked_keys(self, connection: Connection, limit: int, after: Sequence[int | str] = ()) -> list[BlockedKey]:
+        """Return up to `limit` keys that have parked events, those with the most first.
 
         Counts at most `_COUNTED_ROWS` parked events. Omits a key whose next event only waits for a worker.
 
         Args:
             connection: In autocommit mode.
+            after: The count, topic and name of the key to continue from, which need not be blocked any more.
         """
+        follows = "(-behind, topic, key) > (-%(behind)s::bigint, %(topic)s, %(key)s)" if after else "true"
         statement = f"""
             SELECT topic, key, behind, is_cut, lowest[2], head.event_id, missing.version FROM (
                 SELECT topic, key, reason, count(*) AS behind, min(ARRAY[version, id]) AS lowest,
@@ -221,14 +223,15 @@ class Operations(ConsumerQueries):
                 SELECT coalesce(max(version), 0) + 1 AS version FROM {{entity_versions}} v
                 WHERE consumer = %(consumer)s AND v.topic = parked.topic AND type = '' AND v.key = parked.key
             ) AS missing ON parked.reason = 'gap'
-            WHERE missing.version < lowest[1]
+            WHERE {follows} AND (missing.version < lowest[1]
                 OR (SELECT reason <> 'key_blocked' FROM {{message_failures}}
                     WHERE consumer = %(consumer)s AND event_id = head.event_id)
                 OR (SELECT true FROM {{dead_letters}}
-                    WHERE consumer = %(consumer)s AND event_id = head.event_id LIMIT 1)
-            ORDER BY behind DESC, topic, key LIMIT %(limit)s OFFSET %(offset)s
+                    WHERE consumer = %(consumer)s AND event_id = head.event_id LIMIT 1))
+            ORDER BY behind DESC, topic, key LIMIT %(limit)s
         """
-        parameters = {"consumer": self.consumer, "rows": _COUNTED_ROWS, "limit": limit, "offset": offset}
+        parameters = {"consumer": self.consumer, "rows": _COUNTED_ROWS, "limit": limit}
+        parameters.update(zip(("behind", "topic", "key"), after, strict=False))
         with read_only_snapshot(connection):
             keys = [_ParkedKey(*row) for row in self._run(connection, statement, parameters)]
             waiting = self._blockers(connection, keys, _WAITING)

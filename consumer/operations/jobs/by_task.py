@@ -5,13 +5,14 @@ Redis has no index by type, which every job would pay for, so these functions re
 
 from __future__ import annotations
 
+import heapq
 import uuid
 from collections import Counter
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from datetime import UTC, datetime
-from typing import Final
+from typing import Any, Final
 
 from consumer.ledger import Connection, Operations, Selection
 from consumer.ledger.admission import JOB_STATUS
@@ -23,12 +24,16 @@ from outbox.settings.application import configured_schema
 from outbox.store import Store
 from outbox.text.counts import LowerBound
 from outbox.transport import JobState
+from outbox.transport.queue.bulk import ScannedJob
 
 #: The statuses in which a job can be cancelled, in the order in which a job passes through them.
 CANCELLABLE: Final = ("delayed", "ready", "waiting")
 #: Jobs per transaction of `cancel_selected`.
 _BATCH_JOBS: Final = 500
 _MAX_BIGINT: Final = 2**63 - 1
+
+#: The sort key of a job in the list of its status.
+Position = tuple[Any, ...]
 
 
 class QueueContents:
@@ -39,12 +44,12 @@ class QueueContents:
 
     def __init__(self, admin: JobAdmin, queue: str) -> None:
         self._admin, self._queue = admin, queue
-        self._types: dict[str, dict[str, str]] = {}
+        self._listings: dict[str, dict[str, ScannedJob]] = {}
 
     def counts(self, status: str) -> Counter[str]:
         """Count the jobs with a status by type. Counts of finished jobs are lower bounds: Redis drops old ones."""
         if status not in STORED:
-            found = Counter(self._types_by_id(status).values())
+            found = Counter(job.type for job in self._listing(status).values())
             return Counter({type: LowerBound(n) for type, n in found.items()}) if status in FINISHED else found
         admin, selection, counts = self._admin, Selection(topic=QUEUE_PREFIX + self._queue), Counter[str]()
         for consumer in admin.owners[self._queue]:
@@ -55,23 +60,35 @@ class QueueContents:
                 counts[type or ""] += count
         return counts
 
-    def page(self, status: str, type: str | None, after: int, size: int) -> tuple[Sequence[ListedJob], int | None]:
-        """Return up to `size` jobs, and the value of `after` for the next page, if any. The first page has 0."""
-        if status in STORED:
-            selection = Selection(type=type, after=after, limit=size + 1)
-            rows = sorted(self._admin.stored_jobs(self._queue, status, selection), key=lambda job: job[2].number)
-            return rows[:size], rows[size - 1][2].number if len(rows) > size else None
-        ids = [job_id for job_id, its_type in self._types_by_id(status).items() if type in (None, its_type)]
-        states = self._admin.lists.bulk.states(self._queue, ids[after : after + size])
-        jobs = [job for job in states if job.status == status]
-        return jobs, after + size if len(ids) > after + size else None
+    def page(
+        self, status: str, type: str | None, after: Position, size: int
+    ) -> tuple[Sequence[ListedJob], Position | None]:
+        """Return up to `size` jobs that follow a position, and the value of `after` for the next page, if any.
 
-    def _types_by_id(self, status: str) -> dict[str, str]:
-        if status not in self._types:
-            types = self._admin.lists.bulk.types(self._queue, status)
-            outdated = self._admin.outdated(self._queue, status, types)
-            self._types[status] = {job_id: type for job_id, type in types.items() if job_id not in outdated}
-        return self._types[status]
+        Args:
+            after: Empty for the first page. Otherwise it has the types that `position_types` returns.
+        """
+        if status in STORED:
+            selection = Selection(type=type, after=after[0] if after else 0, limit=size + 1)
+            rows = sorted(self._admin.stored_jobs(self._queue, status, selection), key=lambda job: job[2].number)
+            return rows[:size], (rows[size - 1][2].number,) if len(rows) > size else None
+        matching = (job.position for job in self._listing(status).values() if type in (None, job.type))
+        positions = heapq.nsmallest(size + 1, (position for position in matching if position > after))
+        states = self._admin.lists.bulk.states(self._queue, [job_id for _, _, job_id in positions[:size]])
+        jobs = [job for job in states if job.status == status]
+        return jobs, positions[size - 1] if len(positions) > size else None
+
+    def _listing(self, status: str) -> dict[str, ScannedJob]:
+        if status not in self._listings:
+            jobs = self._admin.lists.bulk.listing(self._queue, status)
+            outdated = self._admin.outdated(self._queue, status, jobs)
+            self._listings[status] = {job_id: job for job_id, job in jobs.items() if job_id not in outdated}
+        return self._listings[status]
+
+
+def position_types(status: str) -> tuple[type, ...]:
+    """Return the types of a position: a row number in PostgreSQL, or a `ScannedJob.position`."""
+    return (int,) if status in STORED else (int, int, str)
 
 
 @dataclass(frozen=True, slots=True)

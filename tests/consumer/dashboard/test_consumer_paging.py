@@ -53,6 +53,7 @@ def test_links_reach_every_row_on_a_phone(browser, database_url, title, cells):
 @pytest.mark.long
 def test_position_past_the_end_or_invalid(database_url):
     browser = log_in(client(database_url))
-    assert browser.get("/consumers/wallet/?after=999&offset=999").text.count(">First page<") == 2
-    for query in ("after=-1", "offset=x", f"offset={1 << 63}"):
-        assert browser.get(f"/consumers/wallet/?{query}").status_code == 200
+    assert browser.get('/consumers/wallet/?after=999&blocked_after=1,"payments","z"').text.count(">First page<") == 2
+    for value in ("x", "-1", 1 << 63, "{}", "[" * 5000, f'{1 << 63},"",""', r'1,"\u0000",""', r'1,"\ud800",""'):
+        page = browser.get("/consumers/wallet/", query_string={"after": value, "blocked_after": value})
+        assert page.text.count(">Next page<") == 2, value

@@ -139,5 +139,5 @@ def test_dead_letters_and_their_groups_are_paged(browser: FlaskClient, rows: Dea
     first = browser.get("/dead/wallet/?type=refund").text
     assert (first.count('type="checkbox"'), first.count('aria-label="Requeue: ')) == (25, 10)
     groups, letters = (html.unescape(url) for url in re.findall(r'href="([^"#]*)#\w+" rel="next"', first))
-    assert "11 to 20 of 30 errors" in browser.get("/dead/wallet/" + groups).text
+    assert "11 to 20 of 30 errors" in browser.get(groups).text
     assert browser.get(letters).text.count('type="checkbox"') == 5

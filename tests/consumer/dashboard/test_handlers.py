@@ -109,7 +109,7 @@ def test_workers_are_summed_and_the_most_time_is_first():
 @pytest.mark.long
 def test_types_are_paged_and_stay_text():
     report = _report(*[HandlerTotals(f"{UNSAFE_TEXT}{number}", 1, 0, 1.0, 1.0) for number in range(22)])
-    page = _page(lambda: [report], "?handlers=2")
+    page = _page(lambda: [report], re.search(r"(\?handlers_after=[^#]+)", _page(lambda: [report]))[1])
     assert page.count("&lt;script&gt;alert") == 2
     assert not re.search("<script>|\u202e|\x1b", page)
 

@@ -77,10 +77,11 @@ def test_long_topic_lists_show_the_oldest_backlogs() -> None:
     assert "991 more" in overview
     assert len(browser.get("/topics").text) < 200_000
     assert browser.get("/topics?search=topic-99").text.count('class="topic"') == 10
-    for number in ("2", "99"):
-        assert "11 to 11 of 11 topics" in browser.get(f"/topics?search=topic-99&page={number}").text
-    for number in ("-1", "x"):
-        assert 'href="?search=topic-99&amp;page=2#main"' in browser.get(f"/topics?search=topic-99&page={number}").text
+    assert "11 to 11 of 11 topics" in browser.get('/topics?search=topic-99&topics_after="topic-998",0').text
+    assert "No further topics." in browser.get('/topics?search=topic-99&topics_after="z",0').text
+    for invalid in ("-1", "x"):
+        page = browser.get(f"/topics?search=topic-99&topics_after={invalid}").text
+        assert 'href="/topics?search=topic-99&amp;topics_after=%22topic-998%22%2C0"' in page
 
 
 @pytest.mark.long

@@ -248,10 +248,9 @@ def test_names_stay_text(database_url, redis_url, prefix):
 def test_long_list_is_paged():
     reports = [replace(IDLE, name=f"w{number}") for number in range(51)]
     browser = log_in(client(sources=replace(SOURCES, workers=lambda: reports)))
-    for page, rows in [("1", 50), ("2", 1), ("9", 1), ("-1", 50), ("x", 50)]:
-        assert browser.get(f"/workers?page={page}").text.count('<tr id="worker-') == rows
     first = browser.get("/workers").text
-    assert 'href="?page=2#main"' in first
+    second = browser.get(re.search('href="([^"]+)" rel="next"', first)[1]).text
+    assert [page.count('<tr id="worker-') for page in (first, second)] == [50, 1]
     assert "last seen" not in first
 
 
