@@ -10,7 +10,7 @@ import importlib.metadata
 import threading
 import uuid
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from datetime import datetime
 from typing import Any, Protocol
 
@@ -66,7 +66,7 @@ class FailureRecord:
         next_attempt_at: None for a dead letter.
         blocked_by: For a parked event, the unfinished event that blocks its key.
         awaited_version: For a parked event, the missing version, if known.
-        topic, type, key, version: The event's.
+        topic, type, key, version, context: The event's.
     """
 
     consumer: str
@@ -85,6 +85,7 @@ class FailureRecord:
     type: str | None = None
     key: str | None = None
     version: int | None = None
+    context: dict[str, str] = field(default_factory=dict, hash=False)
 
 
 @dataclass(frozen=True, slots=True)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import uuid
+from dataclasses import dataclass
 from functools import partial
 from itertools import chain
 from typing import Final
@@ -16,7 +17,7 @@ from consumer.dashboard.jobs import find_tasks
 from consumer.dashboard.search import context_filter, exact_context
 from consumer.dashboard.sources import Sources, StatusCache
 from outbox.diagnostics.models import Status
-from outbox.diagnostics.trace import EventHistory
+from outbox.diagnostics.trace import EventHistory, correlation_filter
 from outbox.envelope import is_queue
 from outbox.envelope.context import parse_context_option
 from outbox.envelope.event_filter import EventFilter
@@ -28,8 +29,29 @@ _QUICK_SECONDS: Final = 0.25
 _LONG_SECONDS: Final = 10.0
 
 
+@dataclass(frozen=True, slots=True)
+class Search:
+    """The search for one meaning of a text.
+
+    Attributes:
+        kind: The meaning, as the pages name it.
+        parameters: The query parameters that request only this search.
+    """
+
+    kind: str
+    parameters: dict[str, str]
+    found: EventHistory
+
+    @property
+    def has_results(self) -> bool:
+        return bool(self.found.traces or self.found.versions)
+
+
 def register_event_page(app: Flask, sources: Sources, cache: StatusCache, databases: ConsumerDatabases) -> None:
-    """Add ``/event``. Its parameter ``id`` is an event ID, a key, a context value or a task's name.
+    """Add ``/event``. Its parameter ``id`` is an event ID, a key, a context value, a correlation ID or a task's name.
+
+    Unless it is an event's ID, each meaning is searched, within its own time limit. The page shows the first that has
+    results, and links to the others.
 
     ``key`` is always a key, and ``context`` always a context value. ``before`` is the outbox position below which the
     search starts, and ``older`` allows it more time.
@@ -55,27 +77,44 @@ def register_event_page(app: Flask, sources: Sources, cache: StatusCache, databa
         }
         event_id = None if key or context else _parse_id(query)
         trace = sources.trace(event_id, payload="payload" in request.args, **options) if event_id else None
-        found = EventHistory()
-        if query and not context and not (trace and trace.known):
-            found = sources.trace_history(EventFilter(key=query), **options)
-        if key or found.traces or found.versions:
-            return render_template("history.html", search={"key": query}, found=found)
-        searches = {"key": found}
-        # A key can look like a context value, as order:9 does, so the key comes first.
-        if value := _parse_context(query):
-            by_context = sources.trace_history(EventFilter(context=(value,)), **options)
-            if context or by_context.traces:
-                return render_template("history.html", search={"context": context_filter(*value)}, found=by_context)
-            searches["context"] = by_context
-        elif context:
-            abort(400, "A context value must be NAME=VALUE, such as correlationid=req-7.")
+        if trace and trace.known:
+            return render_template("event.html", trace=trace, query=query, searches=[])
+        searches = [
+            Search(kind, _parameters(wanted), sources.trace_history(wanted, **options))
+            for kind, wanted in _filters(query, is_key=bool(key), is_context=bool(context)).items()
+        ]
+        for search in searches:
+            if key or context or search.has_results:
+                others = [each for each in searches if each is not search]
+                return render_template("history.html", search=search, others=others, query=query)
         if trace:
-            searched = trace.searched and found.searched and not found.timed_out
-            return render_template("event.html", trace=trace, query=query, searched=searched)
+            return render_template("event.html", trace=trace, query=query, searches=searches)
         status = current_status() if query else None
         tasks, errors = find_tasks(databases, _queue_sizes(status), query) if status else ([], [])
-        all_errors = dict.fromkeys(chain(*(each.database_errors for each in searches.values()), errors))
+        all_errors = dict.fromkeys(chain(*(each.found.database_errors for each in searches), errors))
         return render_template("search.html", query=query, searches=searches, tasks=tasks, errors=list(all_errors))
+
+
+def _filters(text: str, *, is_key: bool, is_context: bool) -> dict[str, EventFilter]:
+    """Return a filter for each meaning that the text can have. ``order:9``, for example, can have all three."""
+    filters = {}
+    if text and not is_context:
+        filters["key"] = EventFilter(key=text)
+    if is_key:
+        return filters
+    if value := _parse_context(text):
+        filters["context value"] = EventFilter(context=(value,))
+    elif is_context:
+        abort(400, "A context value must be NAME=VALUE, such as correlationid=req-7.")
+    if not is_context and (correlated := correlation_filter(text)):
+        filters["correlation ID"] = correlated
+    return filters
+
+
+def _parameters(wanted: EventFilter) -> dict[str, str]:
+    if wanted.key is not None:
+        return {"key": wanted.key}
+    return {"context": context_filter(*wanted.context[0])}
 
 
 def _queue_sizes(status: Status) -> dict[str, int]:

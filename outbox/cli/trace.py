@@ -33,7 +33,8 @@ _NO_MATCH = "no matching event was found"
 
 def trace(
     id: Annotated[
-        str | None, typer.Argument(metavar="[ID]", help="The ID of the recorded event, or else a key.")
+        str | None,
+        typer.Argument(metavar="[ID]", help="The ID of the recorded event, or else a key or a correlation ID."),
     ] = None,
     topic: Annotated[
         str | None, typer.Option(help="Show the newest events of this topic.", autocompletion=completion.topics)
@@ -59,10 +60,11 @@ def trace(
 ) -> None:
     """Trace events through the outbox, the stream or queue, and the consumers. Read-only.
 
-    With an event's ID, shows each of its steps, and the next step or the problem. With a key, --topic or --context,
-    shows the newest 20 matching events and each one's outcome in each consumer. The text lists them oldest first, and
-    --json newest first. A key or context value also finds waiting delayed events, and other outboxes' events that have
-    failed in this database. For a consumer with another database, it shows the outcome that its workers report.
+    With an event's ID, shows each of its steps, and the next step or the problem. With a key, a correlation ID,
+    --topic or --context, shows the newest 20 matching events and each one's outcome in each consumer. The text lists
+    them oldest first, and --json newest first. A key or context value also finds waiting delayed events, and other
+    outboxes' events that have failed in this database. For a consumer with another database, it shows the outcome that
+    its workers report.
 
     Exit code 0: an event was found; 3: none was.
 
@@ -76,14 +78,14 @@ def trace(
 
     has_filter = topic is not None or key is not None or bool(context)
     if id is None and not has_filter:
-        raise WrongCommandLine("specify an event ID or key, or any of --topic, --key and --context")
+        raise WrongCommandLine("specify an event ID, key or correlation ID, or any of --topic, --key and --context")
     if id is not None and has_filter:
         raise WrongCommandLine("an argument cannot be combined with --topic, --key or --context; give a key with --key")
     for name, text in (("ID", id), ("--topic", topic), ("--key", key)):
         if text and storable(text) != text:  # undecodable terminal input arrives as lone surrogates
             raise WrongCommandLine(f"{name}: must be Unicode text without NUL")
     if id is not None:
-        _trace_id_or_key(id, schema, payload, seconds, as_json)
+        _trace_argument(id, schema, payload, seconds, as_json)
         return
     history = _search(EventFilter(topic, key, _parse_context(context or ())), schema, seconds)
     if as_json:
@@ -126,32 +128,48 @@ def _trace_id(text: str, schema: str | None, payload: bool, seconds: float) -> T
         return trace_event(settings, event_id, consumer_schema_name(), payload=payload, search_seconds=seconds)
 
 
-def _trace_id_or_key(text: str, schema: str | None, payload: bool, seconds: float, as_json: bool) -> None:
-    """Trace the event with this ID. If there is none, or its ID is also its key, trace the events of that key."""
-    from outbox.diagnostics.trace import EventHistory, usual_key
+def _trace_argument(text: str, schema: str | None, payload: bool, seconds: float, as_json: bool) -> None:
+    """Trace the event with this ID, or else the events that have the text as their key or correlation ID.
+
+    If the event's ID is also its key or correlation ID, the others that share it are traced too.
+    """
+    from outbox.diagnostics.trace import EventHistory, correlation_filter, usual_key
+    from outbox.envelope.context import REQUEST_ID
     from outbox.envelope.event_filter import EventFilter
 
     found = _trace_id(text, schema, payload, seconds)
     is_event = found is not None and found.known
-    history = EventHistory()
-    if not is_event or (found and found.subject and found.subject.key in (text, usual_key(text))):
-        history = _search(EventFilter(key=text), schema, seconds)
-    is_key = _has_results(history, as_json)
+    subject = found.subject if found else None
+    by_key = EventHistory()
+    if not is_event or (subject and subject.key in (text, usual_key(text))):
+        by_key = _search(EventFilter(key=text), schema, seconds)
+    correlated = EventHistory()
+    wanted = correlation_filter(text)
+    if wanted and (not is_event or (subject and subject.context.get(REQUEST_ID) == text.strip())):
+        correlated = _search(wanted, schema, seconds)
+    is_key = _has_results(by_key, as_json)
+    has_history = is_key or bool(correlated.traces)
     if as_json:
         record = _trace_record(found) if found else {"known": False}
-        _print_json(record | {"key_events": [_listed_record(each) for each in history.traces]})
+        record["key_events"] = [_listed_record(each) for each in by_key.traces]
+        record["correlated_events"] = [_listed_record(each) for each in correlated.traces]
+        _print_json(record)
     else:
-        if found and (is_event or not is_key):
+        if found and (is_event or not has_history):
             _print_lines(_trace_lines(found))
         if found and is_key:
             typer.echo("these events have this UUID as their key:", err=True)
-        _print_lines(_history_lines(history))
-    limits = [*(found.database_errors if found else ()), *_limit_lines(history)]
+        _print_lines(_history_lines(by_key))
+        if correlated.traces:
+            typer.echo("these events have this text as their correlation ID:", err=True)
+        _print_lines(_history_lines(correlated))
+    errors = found.database_errors if found else ()
+    limits = [*errors, *_limit_lines(by_key), *_limit_lines(correlated, "the search by correlation ID")]
     _print_lines(dict.fromkeys(limits), err=True)
-    if not (found or is_key):
+    if not (found or has_history):
         hint = "; to search for a context value, use --context" if "=" in text else ""
         typer.echo(_NO_MATCH + hint, err=True)
-    if not (is_event or is_key):
+    if not (is_event or has_history):
         raise typer.Exit(_NOT_FOUND)
 
 
@@ -176,11 +194,18 @@ def _history_lines(history: EventHistory) -> Iterator[str]:
     headings = table_lines([_heading(each) for each in traces])
     for heading, found in zip(headings, traces, strict=True):
         yield heading
+        yield from _context_lines(found, indent=4)
         for step in found.outcomes:
             yield f"  {_MARKS[step.state]} {step.text}"
             if step.do:
                 yield f"      -> {step.do}"
     yield from _version_lines(history.versions)
+
+
+def _context_lines(found: Trace, indent: int = 0) -> Iterator[str]:
+    if found.subject and found.subject.context:
+        values = " ".join(f"{name}={value}" for name, value in found.subject.context.items())
+        yield f"{'':{indent}}context {values}"
 
 
 def _oldest_first(traces: Sequence[Trace]) -> list[Trace]:
@@ -216,13 +241,13 @@ def _version_lines(versions: Sequence[KeyVersion]) -> Iterator[str]:
         yield f"{each.consumer} has applied version {each.version} of {scope}{source}"
 
 
-def _limit_lines(history: EventHistory) -> Iterator[str]:
+def _limit_lines(history: EventHistory, search: str = "the search") -> Iterator[str]:
     """Say what the search has left out."""
     if not history.has_outbox:
         yield "this database has no outbox, so only versions and failures are shown; the producer can list all events"
     if not history.searched:
         older = f"events before {_format_time(history.searched_since)}" if history.searched_since else "older events"
-        yield f"the search timed out; increase --seconds to search {older}"
+        yield f"{search} timed out; increase --seconds to search {older}"
     elif history.next_before:
         yield "older events also match; `outbox dashboard` shows the whole history of a key or context value"
     for subject in history.timed_out:
@@ -267,6 +292,7 @@ def _trace_lines(found: Trace) -> Iterator[str]:
         if event and event.type
         else ""
     )
+    yield from _context_lines(found)
     for step in found.steps:
         yield f"{_MARKS[step.state]} {_format_time(step.at):24}  {step.place:8}  {step.text}"
         if step.do:

@@ -28,12 +28,13 @@ from outbox.diagnostics.read.events import (
 )
 from outbox.diagnostics.read.search import MAX_LISTED, Delayed, find_delayed, find_event, find_newest
 from outbox.diagnostics.read.site import read_facts
+from outbox.envelope.context import REQUEST_ID, can_be_context
 from outbox.envelope.event_filter import EventFilter
 from outbox.extension import KeyVersion
 from outbox.settings import RelaySettings
 from outbox.store import OutboxRow
 
-__all__ = ["EventHistory", "Trace", "trace", "trace_history", "usual_key"]
+__all__ = ["EventHistory", "Trace", "correlation_filter", "trace", "trace_history", "usual_key"]
 
 #: Response timeouts.
 _REDIS_SECONDS, _DATABASE_SECONDS = 1.0, 10.0
@@ -145,6 +146,14 @@ def usual_key(text: str) -> str:
     with suppress(ValueError):
         return str(uuid.UUID(text.strip()))
     return text.strip()
+
+
+def correlation_filter(text: str) -> EventFilter | None:
+    """Return the filter for a pasted correlation ID, without surrounding spaces, or None if the text cannot be one."""
+    value = text.strip()
+    if not value or not can_be_context(REQUEST_ID, value):
+        return None
+    return EventFilter(context=((REQUEST_ID, value),))
 
 
 def _read_history(

@@ -9,7 +9,7 @@ from __future__ import annotations
 import math
 import uuid
 from collections.abc import Collection, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field, replace
 from datetime import UTC, datetime
 from typing import Any, LiteralString
 
@@ -18,7 +18,7 @@ from psycopg.types.json import Jsonb
 from outbox.envelope.event_filter import EventFilter
 from outbox.envelope.validation import LATEST_TIME
 from outbox.postgres.schema import is_readable
-from outbox.store.filters import filter_condition
+from outbox.store.filters import CONTEXT_PAIRS, filter_condition, read_context
 from outbox.store.statements import Connection, Queries
 
 #: The payload bytes after which a page of due rows ends, so that its statement ends within a ``statement_timeout``.
@@ -83,6 +83,7 @@ class DelayedCopy:
     version: int | None
     payload_bytes: int
     late_seconds: float
+    context: dict[str, str] = field(default_factory=dict, hash=False)
 
 
 @dataclass(frozen=True, slots=True)
@@ -268,11 +269,13 @@ class DelayedQueries(Queries):
         query = self._sql(f"""
             SELECT event_id, topic, created_at, least(due_at, %(latest)s) AT TIME ZONE 'UTC', type, key, version,
                    octet_length(data),
-                   date_part('epoch', statement_timestamp() - greatest(least(due_at, %(latest)s), created_at))
+                   date_part('epoch', statement_timestamp() - greatest(least(due_at, %(latest)s), created_at)),
+                   {CONTEXT_PAIRS}
             FROM {{outbox_delayed}} WHERE {selection}
         """)  # noqa: S608 - only constants are interpolated
         rows = connection.execute(query, parameters | {"latest": LATEST_TIME}, binary=True)
-        return {
-            event_id: DelayedCopy(topic, recorded_at, due_at.replace(tzinfo=UTC), *columns)
-            for event_id, topic, recorded_at, due_at, *columns in rows
-        }
+        copies = {}
+        for event_id, topic, recorded_at, due_at, *columns, context_pairs in rows:
+            copy = DelayedCopy(topic, recorded_at, due_at.replace(tzinfo=UTC), *columns)
+            copies[event_id] = replace(copy, context=read_context(context_pairs))
+        return copies

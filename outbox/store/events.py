@@ -8,13 +8,13 @@ from __future__ import annotations
 import uuid
 from bisect import bisect_left
 from collections.abc import Collection, Iterator, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field, replace
 from datetime import datetime
 from typing import Any, LiteralString, cast
 
 from outbox.envelope.event_filter import EventFilter
 from outbox.store.batches import BatchQueries
-from outbox.store.filters import filter_condition
+from outbox.store.filters import CONTEXT_PAIRS, filter_condition, read_context
 from outbox.store.statements import Connection, Row, Statements, fetch_rows, stream_rows
 from outbox.store.windows import BEGINNING, INITIAL_WINDOW, Window
 
@@ -55,13 +55,14 @@ class OutboxRow:
     payload_bytes: int
     run_at: str | None
     recorded_at: datetime
+    context: dict[str, str] = field(default_factory=dict, hash=False)
 
 
-#: Selects the fields of `OutboxRow`.
-_OUTBOX_ROW: LiteralString = """
+#: Selects the argument of `_outbox_row`.
+_OUTBOX_ROW: LiteralString = f"""
     SELECT event_id, position, xid::text, topic, type, key, version, octet_length(data),
-           CASE WHEN starts_with(topic, 'queue/') THEN headers ->> 'runat' END, created_at
-    FROM {outbox}"""
+           CASE WHEN starts_with(topic, 'queue/') THEN headers ->> 'runat' END, created_at, {CONTEXT_PAIRS}
+    FROM {{outbox}}"""  # noqa: S608 - only a constant is interpolated
 #: Whether event ``e`` is in batch ``b`` or an earlier one.
 _IS_SEALED: LiteralString = """(
     pg_visible_in_snapshot(e.xid, b.prev) OR pg_visible_in_snapshot(e.xid, b.snap) AND b.last >= e.position)"""
@@ -85,6 +86,11 @@ class SelectionSummary:
     oldest: datetime
     newest: datetime
     last: int
+
+
+def _outbox_row(row: Sequence[Any]) -> OutboxRow:
+    *columns, context_pairs = row
+    return replace(OutboxRow(*columns), context=read_context(context_pairs))
 
 
 class EventQueries:
@@ -260,7 +266,7 @@ class EventQueries:
             (after, last, event_id),
             binary=True,
         ).fetchone()
-        return OutboxRow(*row) if row else None
+        return _outbox_row(row) if row else None
 
     def newest(self, connection: Connection, wanted: EventFilter, after: int, last: int, limit: int) -> list[OutboxRow]:
         """Return the wanted events at positions (after, last], newest first. Scans the primary key."""
@@ -271,7 +277,7 @@ class EventQueries:
         """)
         values |= {"after": after, "last": last, "limit": limit}
         with connection.cursor(binary=True) as cursor:
-            return [OutboxRow(*row) for row in cursor.execute(query, values)]
+            return [_outbox_row(row) for row in cursor.execute(query, values)]
 
     def payload(self, connection: Connection, position: int) -> bytes | None:
         """The payload of the event at a position. Uses the primary key."""
@@ -285,7 +291,7 @@ class EventQueries:
         Uses the primary key, and costs what `sealed_in` does.
         """
         query = self._sql(f"{_OUTBOX_ROW} WHERE position = ANY (%s::bigint[])")
-        rows = [OutboxRow(*row) for row in connection.execute(query, (list(positions),), binary=True, prepare=False)]
+        rows = [_outbox_row(row) for row in connection.execute(query, (list(positions),), binary=True, prepare=False)]
         times = {row.position: row.recorded_at for row in rows}
         times |= {position: batch.sealed_at for position, batch in self.sealed_in(connection, rows).items() if batch}
         now = self.now(connection).timestamp()

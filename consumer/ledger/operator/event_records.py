@@ -3,15 +3,18 @@
 A result of None means that the tables are missing from the schema or unreadable.
 """
 
+# ruff: noqa: S608 - only constant SQL fragments are interpolated; values are parameters
+
 from __future__ import annotations
 
 import uuid
 from collections.abc import Callable, Iterable, Sequence
-from typing import LiteralString, TypeVar
+from dataclasses import replace
+from typing import Any, LiteralString, TypeVar
 
 from consumer.ledger.admission import REPLACED_CALLS
 from consumer.ledger.operator.inspection import consumer_names, records_reuse
-from consumer.ledger.operator.stored_context import MATCHES_CONTEXT, context_parameters
+from consumer.ledger.operator.stored_context import CONTEXT_FIELDS, MATCHES_CONTEXT, context_parameters, read_context
 from consumer.ledger.session import read_only_snapshot
 from consumer.ledger.statements import Connection, execute, qualify
 from consumer.ledger.versions import SEQUENCE, SHARED
@@ -28,22 +31,22 @@ _LEDGER: LiteralString = """
     SELECT event_id, consumer, outcome, processed_at FROM {processed_messages}
     WHERE consumer = ANY (%(consumers)s) AND event_id = ANY (%(ids)s) ORDER BY consumer
 """
-_DEAD: LiteralString = """
+_DEAD = f"""
     SELECT event_id, consumer, id, stream, reason, attempts, error_class, error, first_failed_at, created_at,
-           NULL::timestamptz, NULL::uuid, NULL::bigint, topic, type, key, version
-    FROM {dead_letters} WHERE event_id = ANY (%(ids)s) ORDER BY id
+           NULL::timestamptz, NULL::uuid, NULL::bigint, topic, type, key, version, {CONTEXT_FIELDS}
+    FROM {{dead_letters}} WHERE event_id = ANY (%(ids)s) ORDER BY id
 """
-_WAITING: LiteralString = """
+_WAITING = f"""
     SELECT event_id, consumer, id, stream, reason, attempts, error_class, error, first_failed_at, last_failed_at,
            next_attempt_at,
-           (SELECT nullif(b.event_id, f.event_id) FROM {consumer_key_backlog} b
+           (SELECT nullif(b.event_id, f.event_id) FROM {{consumer_key_backlog}} b
             WHERE f.reason = 'key_blocked' AND (b.consumer, b.topic, b.key) = (f.consumer, f.topic, f.key)
             ORDER BY position LIMIT 1),
-           (SELECT v.version + 1 FROM {entity_versions} v
+           (SELECT v.version + 1 FROM {{entity_versions}} v
             WHERE f.reason = 'gap' AND (v.consumer, v.topic, v.type, v.key) = (f.consumer, f.topic, '', f.key)
                 AND v.version < f.version - 1),
-           topic, type, key, version
-    FROM {message_failures} f WHERE consumer = ANY (%(consumers)s) AND event_id = ANY (%(ids)s) ORDER BY id
+           topic, type, key, version, {CONTEXT_FIELDS}
+    FROM {{message_failures}} f WHERE consumer = ANY (%(consumers)s) AND event_id = ANY (%(ids)s) ORDER BY id
 """
 _HISTORY: LiteralString = """
     SELECT event_id, consumer, reason, attempts, error_class, error, failed_at, action, acted_at
@@ -92,8 +95,8 @@ def event_records(
     # An event that moves between the tables must appear in exactly one state.
     with read_only_snapshot(connection):
         ledger = by_event(_LEDGER, LedgerRow)
-        dead = by_event(_DEAD, FailureRecord)
-        waiting = by_event(_WAITING, FailureRecord)
+        dead = by_event(_DEAD, _failure_record)
+        waiting = by_event(_WAITING, _failure_record)
         history = {}
         if is_readable(connection, schema, "failure_history"):
             history = by_event(_HISTORY, PastFailure)
@@ -112,6 +115,11 @@ def event_records(
         replaced=replaced,
         versions=versions,
     )
+
+
+def _failure_record(*row: Any) -> FailureRecord:
+    *columns, context_fields = row
+    return replace(FailureRecord(*columns), context=read_context(context_fields))
 
 
 def _key_versions(connection: Connection, schema: str, key: str) -> list[KeyVersion]:
@@ -150,6 +158,6 @@ def failed_events(connection: Connection, schema: str, wanted: EventFilter, limi
             UNION ALL SELECT event_id, true FROM {{failure_history}} WHERE {past}
         ) AS failures (event_id, is_past)
         WHERE event_id IS NOT NULL GROUP BY event_id ORDER BY bool_and(is_past), event_id DESC LIMIT %(limit)s
-    """  # noqa: S608 - only constants are interpolated
+    """
     parameters = {"topic": wanted.topic, "key": wanted.key, "limit": limit, **context_parameters(wanted.context)}
     return [event_id for (event_id,) in execute(connection, qualify(schema, statement), parameters)]

@@ -52,7 +52,7 @@ def test_key_page_shows_each_outcome_and_failures_before_a_requeue(harness: Rela
 @pytest.mark.parametrize("key", ["6F1C2A34-9B7E-4D11-8A55-0C3E5F7A9B21", "ff1c2a34-9b7e-7d11-8a55-0c3e5f7a9b21"])
 def test_key_that_is_a_uuid_is_found(harness: RelayHarness, key: str) -> None:
     browser = dashboard(harness)
-    assert "No event with this ID or key" in browser.get(f"/event?id={key}").text
+    assert "No event with this ID, key or correlation ID" in browser.get(f"/event?id={key}").text
     written = harness.write(1, key=key)
     page = browser.get(f"/event?id={key}").text
     assert (list(outcomes(page)), "transaction" in page) == (written, False)
