@@ -38,7 +38,14 @@ def serve(database_url: str, redis_url: str = "", key_prefix: str = "", **option
     """Serve a dashboard and yield its URL."""
     redis_url = redis_url or f"redis://127.0.0.1:{refusing_port()}"
     settings = DashboardSettings(database_url=database_url, redis_url=redis_url, key_prefix=key_prefix)
-    server = waitress.create_server(create_app(settings, TOKEN, **options), host="127.0.0.1", port=0)
+    with serve_wsgi(create_app(settings, TOKEN, **options)) as url:
+        yield url
+
+
+@contextmanager
+def serve_wsgi(application: Any) -> Iterator[str]:
+    """Serve a WSGI application and yield its URL."""
+    server = waitress.create_server(application, host="127.0.0.1", port=0)
     thread = threading.Thread(target=server.run, daemon=True)
     thread.start()
     try:
