@@ -33,7 +33,7 @@ _CURRENT_RUN = f"""
 
 
 def list_schedules(connection: Connection, schema: str) -> dict[str, list[ScheduleSummary]]:
-    """Return the schedules that are not marked as removed, by consumer.
+    """Return the schedules that are not marked as removed, by consumer and in the order of their types.
 
     Scans the table, and looks up each last job in the ledger, message_failures_event and dead_letters_event. Reads
     each schedule's part of message_failures_runs.
@@ -72,7 +72,7 @@ def list_schedules(connection: Connection, schema: str) -> dict[str, list[Schedu
         CROSS JOIN LATERAL (
             SELECT min(next_attempt_at) AS due_at FROM {{message_failures}} WHERE {_OF_SCHEDULE} AND id <> run.id
         ) AS behind
-        WHERE definition <> '' ORDER BY 1, 2
+        WHERE definition <> '' ORDER BY s.consumer, s.type
     """
     parameters = {"grace": _GRACE_SECONDS, "prefix": QUEUE_PREFIX, "postponed": POSTPONED}
     by_consumer: dict[str, list[ScheduleSummary]] = {}

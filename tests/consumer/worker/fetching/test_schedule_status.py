@@ -66,6 +66,15 @@ def test_outcome_before_and_after_the_ledger_row_expires(started, handler, outco
     assert listed(scene) == [("scheduled", after_expiry)]
 
 
+def test_schedules_are_listed_by_type(database_url):
+    with psycopg.connect(database_url, autocommit=True) as connection:
+        connection.execute(
+            "INSERT INTO consumer_schedules (consumer, type, definition, checked_until, next_tick)"
+            " SELECT 'ledger', unnest(ARRAY['b', 'c', 'a']), 'every 20 s', now(), now()"
+        )
+        assert [each.type for each in list_schedules(connection, "public")["ledger"]] == ["a", "b", "c"]
+
+
 @pytest.mark.long
 def test_retrying_run_blocks_the_schedule_once_a_tick_is_due(started):
     scene, worker = started(periodic(fail, retry=Retry(first_seconds=600)))
