@@ -13,7 +13,7 @@ import typer
 
 from consumer.ledger import Connection, Operations, Selection
 from consumer.ledger.operator.selection import NO_PLACE
-from consumer.operations.dead_letters import Progress, SelectedDeadLetters
+from consumer.operations.dead_letters import Progress, SelectedDeadLetters, SkipReason
 from consumer.operations.views import SKIP_EXPLANATIONS, failure_line, failure_record, format_time, printed_reason
 from outbox.cli.commands import signal_flag, with_progress
 from outbox.errors import SettingsError
@@ -151,6 +151,8 @@ def _print_summary(progress: Progress, chosen: SelectedDeadLetters, label: str, 
             str(reason): {"count": count, "numbers": progress.examples[reason]}
             for reason, count in progress.kept.items()
         }
+        if progress.blockers:
+            kept[SkipReason.BLOCKED]["dead_letters"] = [each.number for each in progress.blockers]
         typer.echo(
             json.dumps({"selected": len(chosen), label.replace(" ", "_"): progress.done, "kept": kept}, indent=2)
         )
@@ -161,5 +163,16 @@ def _print_summary(progress: Progress, chosen: SelectedDeadLetters, label: str, 
             ", …" if count > len(progress.examples[reason]) else ""
         )
         typer.echo(f"{count:,} skipped ({numbers}): {SKIP_EXPLANATIONS[reason]}")
+    _print_blockers(progress)
     if progress.seen < len(chosen):
         typer.echo(f"stopped after {progress.seen:,} of {len(chosen):,}; run the command again to finish", err=True)
+
+
+def _print_blockers(progress: Progress) -> None:
+    if not progress.blockers:
+        return
+    typer.echo("--past-gap does not skip dead letters; select these too, or discard them:")
+    for each in progress.blockers:
+        typer.echo(plain(f"  dead letter {each.number} has version {each.version} of key {each.key} in {each.topic}"))
+    if progress.has_more_blockers:
+        typer.echo("  …")

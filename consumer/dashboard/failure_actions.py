@@ -130,9 +130,10 @@ def add_actions(blueprint: Blueprint, databases: ConsumerDatabases, idle_consume
                 selected = choose(connection, operations, selection, waiting=requested.waiting)
                 only = _only_row(connection, operations, selected, requested)
                 idle = idle_consumers.find(connection, operations.schema, name)
-            preview = Progress()
-            if action == "requeue":
-                preview = _run_steps(requeue(connection, operations, selected, dry_run=True), _PREVIEW_SECONDS)
+                skipped_versions = range(0)
+                if only and action == "skip-gap":
+                    skipped_versions = operations.waiting_actions.skipped_versions(connection, only.number)
+            preview = _preview(connection, operations, selected, action)
         return render_template(
             "confirm.html",
             name=name,
@@ -143,6 +144,8 @@ def add_actions(blueprint: Blueprint, databases: ConsumerDatabases, idle_consume
             only=only,
             idle=idle if requested.runs_handler else None,
             preview=preview,
+            skipped_versions=skipped_versions,
+            is_blocked=preview.kept[SkipReason.BLOCKED] == len(selected),
             skip_reasons=SKIP_EXPLANATIONS,
             search=search.with_fixed_times(search.filters(), selection),
             bound=_bounds(selected, 0) | {"shown_at": shown_at.isoformat(), "digest": selected.digest()},
@@ -170,6 +173,8 @@ def add_actions(blueprint: Blueprint, databases: ConsumerDatabases, idle_consume
         if remaining := len(selected) - progress.seen:
             flash(f"The time limit was reached with {remaining:,} remaining. Confirm to continue.", "warning")
             return redirect(_confirmation_url(name, requested, _bounds(selected, progress.seen)), 303)
+        if progress.blockers:  # the confirmation links to them
+            return redirect(_confirmation_url(name, requested, {}), 303)
         return actions.go_back(requested.list_url(name))
 
 
@@ -206,6 +211,14 @@ def _only_row(
     with connection.transaction():
         rows = list(read(connection, Selection(numbers=(selected[0],))))
     return rows[0] if rows else None
+
+
+def _preview(connection: Connection, operations: Operations, selected: SelectedDeadLetters, action: str) -> Progress:
+    if action == "requeue":
+        return _run_steps(requeue(connection, operations, selected, dry_run=True), _PREVIEW_SECONDS)
+    if action == "skip-gap":
+        return _run_steps(skip_gap(connection, operations, selected, dry_run=True), _PREVIEW_SECONDS)
+    return Progress()
 
 
 def _apply(

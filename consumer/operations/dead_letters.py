@@ -21,6 +21,7 @@ from dataclasses import dataclass, field
 import psycopg
 
 from consumer.ledger import Connection, Operations, OrderingKey, Selection
+from consumer.ledger.operator.actions import BlockingDeadLetter
 from consumer.ledger.operator.sequences import SequenceActions
 from consumer.ledger.session import read_committed, read_only_snapshot
 from consumer.ledger.tenants import are_different_tenants
@@ -100,12 +101,16 @@ class Progress:
         done: Rows changed; in a dry run, those that would be.
         kept: Skipped rows, counted by reason.
         examples: The first row numbers for each skip reason.
+        blockers: The first dead letters that kept rows from skipping missing versions.
+        has_more_blockers: Whether `blockers` reached its limit.
     """
 
     seen: int = 0
     done: int = 0
     kept: Counter[SkipReason] = field(default_factory=Counter)
     examples: dict[SkipReason, list[int]] = field(default_factory=dict)
+    blockers: list[BlockingDeadLetter] = field(default_factory=list)
+    has_more_blockers: bool = False
 
     def _add(self, results: Results) -> None:
         self.seen += len(results)
@@ -210,7 +215,21 @@ def requeue(
             results |= dict.fromkeys(set(ready) - moved, SkipReason.WAITING)
         return results
 
-    return run_pages(connection, operations, chosen, step, stopping)
+    steps = run_pages(connection, operations, chosen, step, stopping)
+    return with_blockers(connection, operations, steps, waiting=False) if past_gap else steps
+
+
+def with_blockers(
+    connection: Connection, operations: Operations, steps: Iterator[Progress], *, waiting: bool
+) -> Iterator[Progress]:
+    """Add `Progress.blockers` to the steps of an action that skips missing versions."""
+    for progress in steps:
+        blocked = progress.examples.get(SkipReason.BLOCKED)
+        if blocked and not progress.blockers:
+            found = operations.actions.blocking_dead_letters(connection, blocked, _EXAMPLES + 1, waiting=waiting)
+            progress.blockers = found[:_EXAMPLES]
+            progress.has_more_blockers = len(found) > _EXAMPLES
+        yield progress
 
 
 def not_skipped(results: Results) -> list[int]:

@@ -15,7 +15,15 @@ from datetime import datetime
 
 from consumer.ledger import Connection, Operations, Selection
 from consumer.ledger.operator.waiting_actions import WaitingRow
-from consumer.operations.dead_letters import Progress, Results, SelectedDeadLetters, SkipReason, not_skipped, run_pages
+from consumer.operations.dead_letters import (
+    Progress,
+    Results,
+    SelectedDeadLetters,
+    SkipReason,
+    not_skipped,
+    run_pages,
+    with_blockers,
+)
 from outbox.envelope import is_queue
 from outbox.errors import TransportError
 from outbox.loggers import Logger
@@ -64,7 +72,9 @@ def retry(
     return run_pages(connection, operations, chosen, step)
 
 
-def skip_gap(connection: Connection, operations: Operations, chosen: SelectedDeadLetters) -> Iterator[Progress]:
+def skip_gap(
+    connection: Connection, operations: Operations, chosen: SelectedDeadLetters, *, dry_run: bool = False
+) -> Iterator[Progress]:
     """Run events that wait for missing versions now, without those versions. Otherwise like `retry`."""
 
     def skip_reason(row: WaitingRow) -> SkipReason | None:
@@ -72,12 +82,15 @@ def skip_gap(connection: Connection, operations: Operations, chosen: SelectedDea
         return SkipReason.REPEATED if row.is_released and not is_parked else _skip_reason(row)
 
     def step(numbers: Sequence[int], _first: Sequence[int]) -> Results:
-        results = _examine(connection, operations, numbers, skip_reason, dry_run=False)
+        results = _examine(connection, operations, numbers, skip_reason, dry_run)
         ready = not_skipped(results)
-        released = operations.waiting_actions.skip_gap(connection, ready)
+        if dry_run:
+            released = operations.waiting_actions.can_skip_gap(connection, ready)
+        else:
+            released = operations.waiting_actions.skip_gap(connection, ready)
         return results | dict.fromkeys(set(ready) - released, SkipReason.BLOCKED)
 
-    return run_pages(connection, operations, chosen, step)
+    return with_blockers(connection, operations, run_pages(connection, operations, chosen, step), waiting=True)
 
 
 def give_up(

@@ -31,17 +31,20 @@ _PRIORITY: LiteralString = """coalesce((
     SELECT encode(fields[n + 1], 'escape') FROM generate_series(1, cardinality(fields), 2) AS n
     WHERE starts_with(stream, 'queue/') AND fields[n] = 'priority' AND fields[n + 1] IN ('high', 'low') LIMIT 1
 ), 'normal')"""
-#: Whether the row ``own`` would skip a version whose event is a dead letter. Requeueing that would then find it stale.
+#: The last version that the key of the row ``own`` has applied under `Order.NEXT`, or 0.
+APPLIED_VERSION: LiteralString = """coalesce((
+    SELECT version FROM {entity_versions} v
+    WHERE v.consumer = own.consumer AND v.topic = own.topic AND v.type = '' AND v.key = own.key), 0)"""
+#: The dead letters whose versions the row ``own`` would skip. Requeueing one would then find it stale.
 #: Uses dead_letters_key.
-PASSES_DEAD_LETTER: LiteralString = """EXISTS (
-    SELECT FROM {dead_letters} earlier
+_PASSED_DEAD_LETTERS: LiteralString = f"""
+    SELECT earlier.id, earlier.topic, earlier.key, earlier.version FROM {{dead_letters}} earlier
     WHERE hashtextextended(earlier.key, 0) = hashtextextended(own.key, 0)
         AND earlier.consumer = own.consumer AND earlier.topic = own.topic AND earlier.key = own.key
         AND earlier.reason NOT IN ('lost', 'lost_applied', 'version_reused')
-        AND earlier.version < own.version AND earlier.version > coalesce((
-            SELECT version FROM {entity_versions} v
-            WHERE v.consumer = own.consumer AND v.topic = own.topic AND v.type = '' AND v.key = own.key), 0)
-)"""
+        AND earlier.version < own.version AND earlier.version > {APPLIED_VERSION}
+"""
+PASSES_DEAD_LETTER: LiteralString = f"EXISTS ({_PASSED_DEAD_LETTERS})"
 #: Whether the row ``own`` would skip a version whose event is waiting. No index has all rows of a key, so this uses
 #: message_failures_gap, which decides for all but the key's lowest parked event, then message_failures_key, and then
 #: consumer_key_backlog. IS NOT DISTINCT FROM keeps the planner from the indexes that have all the consumer's rows.
@@ -82,6 +85,15 @@ class DeadLetterRow(NamedTuple):
     is_truncated: bool
     is_lost_and_versioned: bool
     is_hook_notice: bool
+
+
+class BlockingDeadLetter(NamedTuple):
+    """A dead letter that keeps a later version of its key from skipping the missing ones."""
+
+    number: int
+    topic: str
+    key: str
+    version: int
 
 
 def _valid_ids(ids: Iterable[str]) -> str:
@@ -156,6 +168,28 @@ class OperatorActions(ConsumerQueries):
             f"SELECT topic, key FROM {{dead_letters}} own WHERE id = ANY (%s::bigint[]) AND {PASSES_DEAD_LETTER}"
         )
         return set(self._run(connection, statement, (list(numbers),)))
+
+    def blocking_dead_letters(
+        self, connection: Connection, numbers: Sequence[int], limit: int, *, waiting: bool
+    ) -> list[BlockingDeadLetter]:
+        """Return up to `limit` other dead letters whose versions these rows would skip, by key and version.
+
+        Reads each key's dead letters once.
+
+        Args:
+            waiting: Whether `numbers` are those of waiting events instead of dead letters.
+        """
+        table = "{message_failures}" if waiting else "{dead_letters}"
+        statement = f"""
+            SELECT passed.* FROM (
+                SELECT consumer, topic, key, max(version) AS version FROM {table}
+                WHERE id = ANY (%(numbers)s::bigint[]) GROUP BY consumer, topic, key
+            ) AS own, LATERAL ({_PASSED_DEAD_LETTERS}) AS passed
+            WHERE %(waiting)s OR passed.id <> ALL (%(numbers)s::bigint[])
+            ORDER BY passed.topic, passed.key, passed.version, passed.id LIMIT %(limit)s
+        """
+        parameters = {"numbers": list(numbers), "waiting": waiting, "limit": limit}
+        return [BlockingDeadLetter(*row) for row in self._run(connection, statement, parameters)]
 
     def of_keys(self, connection: Connection, numbers: Sequence[int], keys: Container[OrderingKey]) -> list[int]:
         """Return those of the dead letters that have a version and one of the keys. Uses the primary key."""

@@ -20,12 +20,13 @@ from datetime import datetime
 from typing import LiteralString, NamedTuple
 
 from consumer.ledger.dead_letters import GIVEN_UP
-from consumer.ledger.operator.actions import PASSES_DEAD_LETTER, PASSES_WAITING_EVENT
+from consumer.ledger.operator.actions import APPLIED_VERSION, PASSES_DEAD_LETTER, PASSES_WAITING_EVENT
 from consumer.ledger.operator.selection import IS_BLOCKED
 from consumer.ledger.statements import Connection, ConsumerQueries
 
 _IS_LEASED: LiteralString = "(lease IS NOT NULL AND coalesce(next_attempt_at > clock_timestamp(), false))"
 _ERROR: LiteralString = "coalesce(error, 'an operator gave up this event while it was waiting: ' || reason)"
+_CAN_SKIP_GAP: LiteralString = f"reason = 'gap' AND NOT {PASSES_DEAD_LETTER} AND NOT {PASSES_WAITING_EVENT}"
 
 
 class WaitingRow(NamedTuple):
@@ -82,11 +83,24 @@ class WaitingActions(ConsumerQueries):
         """
         statement = f"""
             UPDATE {{message_failures}} own SET past_gap = true, lease = NULL, next_attempt_at = clock_timestamp()
-            WHERE id = ANY (%s::bigint[]) AND reason = 'gap'
-                AND NOT {PASSES_DEAD_LETTER} AND NOT {PASSES_WAITING_EVENT}
+            WHERE id = ANY (%s::bigint[]) AND {_CAN_SKIP_GAP}
             RETURNING id
         """
         return {number for (number,) in self._run(connection, statement, (list(numbers),))}
+
+    def can_skip_gap(self, connection: Connection, numbers: Sequence[int]) -> set[int]:
+        """Return the numbers of the rows that `skip_gap` would change. Takes no locks."""
+        statement = f"SELECT id FROM {{message_failures}} own WHERE id = ANY (%s::bigint[]) AND {_CAN_SKIP_GAP}"
+        return {number for (number,) in self._run(connection, statement, (list(numbers),))}
+
+    def skipped_versions(self, connection: Connection, number: int) -> range:
+        """Return the versions that `skip_gap` would skip for a row. Uses the primary keys."""
+        statement = f"SELECT {APPLIED_VERSION}, version FROM {{message_failures}} own WHERE id = %s AND reason = 'gap'"
+        row = self._run(connection, statement, (number,)).fetchone()
+        if row is None:
+            return range(0)
+        applied, version = row
+        return range(applied + 1, version)
 
     def may_have_callback(self, connection: Connection) -> bool:
         """Whether the consumer has an `on_dead` callback, or runs a release that does not record this."""

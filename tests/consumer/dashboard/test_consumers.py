@@ -110,8 +110,7 @@ def test_skipping_a_missing_version_applies_the_later_ones_in_order(database_url
 
     publish(("a", 1), ("a", 4), ("a", 3), ("b", 2))
     browser = log_in(client(database_url))
-    [refusal] = messages(confirm(browser, "/dead/wallet/skip-gap?id=1"))  # version 4
-    assert refusal.startswith("1 skipped")
+    assert "cannot be released yet" in browser.get("/dead/wallet/skip-gap?id=1").text  # version 4
     skip = link(browser.get("/consumers/wallet/"), "Skip: key a")
     assert "1 waiting event released." in messages(confirm(browser, skip))
     outbox_run(wallet)
