@@ -10,7 +10,7 @@ from werkzeug.exceptions import HTTPException
 
 from consumer.dashboard.database import ConsumerElsewhere
 from consumer.dashboard.payloads import hides_payloads
-from outbox.errors import OutboxError, SettingsError
+from outbox.errors import OutboxError, SettingsError, TransportError
 from outbox.text.formatting import one_line
 
 #: Title and message by HTTP status.
@@ -60,4 +60,5 @@ def register_error_pages(app: Flask) -> None:
     def outbox_error(error: OutboxError) -> ResponseReturnValue:
         code = 400 if isinstance(error, SettingsError) else 503
         message = one_line(error).removeprefix("--")
-        return render_template("message.html", title="Request failed", message=message, is_outage=code == 503), code
+        title = "Redis request failed" if isinstance(error, TransportError) else "Request failed"
+        return render_template("message.html", title=title, message=message, is_outage=code == 503), code

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping
+
 from flask import Flask, Response, render_template, request
 from flask.typing import ResponseReturnValue
 
@@ -11,13 +13,19 @@ from consumer.dashboard.formatting import sparkline_points
 from consumer.dashboard.payloads import redact
 from consumer.dashboard.security import is_read_only
 from consumer.dashboard.sources import StatusCache
+from outbox.diagnostics.cache import CachedResult
 from outbox.diagnostics.judge.losses import repaired_losses
-from outbox.diagnostics.models import Status
+from outbox.diagnostics.rates import StatusSnapshot
+from outbox.doctor.findings import is_outage
 from outbox.envelope import QUEUE_PREFIX, is_queue
 from outbox.text.formatting import plain
 
 #: Maximum topics on the overview.
 _OVERVIEW_TOPICS = 10
+#: Time that the Doctor page waits for its checks. With the wait for the status, it is below the timeout of a refresh.
+_CHECKS_WAIT_SECONDS = 6.0
+_DATABASE_OUTAGE = "database-unavailable"
+_REDIS_OUTAGE = "redis-unavailable"
 
 
 def register_status_pages(app: Flask, cache: StatusCache, databases: ConsumerDatabases) -> None:
@@ -85,29 +93,63 @@ def register_status_pages(app: Flask, cache: StatusCache, databases: ConsumerDat
             "workers.html", result=result, snapshot=snapshot, workers=listed, paused=paused, queue_prefix=QUEUE_PREFIX
         )
 
+    def describe_outages(scope: Mapping[str, str]) -> list[str]:
+        """Describe the unavailable servers that a page needs. See `_outage_scope`."""
+        name, queue = scope.get("name"), scope.get("queue")
+        errors = databases.errors(QUEUE_PREFIX + queue if queue else name)
+        if not name:
+            needs_redis = bool(queue) or "redis" in scope
+            by_code = _server_outages(cache.snapshot.get())
+            errors += [error for code, error in by_code.items() if needs_redis or code != _REDIS_OUTAGE]
+        return [plain(error) for error in errors]
+
     @app.get("/outages")
     def outages() -> ResponseReturnValue:
         """Name the unavailable servers, for the pages that do not refresh themselves."""
-        name, queue = request.args.get("name"), request.args.get("queue")
-        errors = databases.errors(QUEUE_PREFIX + queue if queue else name)
-        if not name:
-            result = cache.snapshot.get()
-            if result.error:
-                errors.append(f"Cannot read the status from PostgreSQL: {result.error}")
-            elif queue and result.value and result.value.found.status.redis_error:
-                errors.append(result.value.found.status.redis_error)
-        return [plain(error) for error in errors]
+        return describe_outages(request.args)
+
+    app.add_template_global(_outage_scope, "outage_scope")
+
+    @app.template_global()
+    def has_outage() -> bool:
+        return bool(describe_outages(_outage_scope()))
 
     @app.get("/doctor")
     def doctor() -> ResponseReturnValue:
-        result = cache.findings.get(10)
+        """Show the cached findings. They can be a minute old, so a new status decides which servers are available."""
+        cache.snapshot.expire()
+        snapshot = cache.snapshot.get()
+        current_outages = _server_outages(snapshot)
+        found_outages = {finding.code for finding in cache.findings.cached or () if is_outage(finding)}
+        if found_outages - current_outages.keys():
+            cache.findings.expire()
+        result = cache.findings.get() if current_outages else cache.findings.get(_CHECKS_WAIT_SECONDS)
         levels = {"error": 0, "warning": 1, "ok": 2}
-        findings = sorted(result.value or [], key=lambda finding: levels[finding.level])
-        return render_template("doctor.html", result=result, findings=findings, status=_latest_status(cache))
+        return render_template(
+            "doctor.html",
+            result=result,
+            findings=sorted(result.value or [], key=lambda finding: levels[finding.level]),
+            outages=current_outages.values(),
+            status=snapshot.value.found.status if snapshot.value else None,
+        )
 
 
-def _latest_status(cache: StatusCache) -> Status | None:
-    """Return the status for a page that can do without it. Waits only for the first attempt to read it."""
-    result = cache.snapshot.get(0)
-    snapshot = result.value if result.value or result.error else cache.snapshot.get().value
-    return snapshot.found.status if snapshot else None
+def _outage_scope() -> dict[str, str]:
+    """Return which servers the current page needs, as the parameters of ``/outages``.
+
+    By default, it needs all databases. ``name`` selects a consumer's database, and ``queue`` that of its consumer.
+    ``queue`` and ``redis`` add Redis.
+    """
+    if request.endpoint in ("event", "doctor"):
+        return {"redis": "1"}
+    return {key: value for key, value in (request.view_args or {}).items() if key in ("name", "queue")}
+
+
+def _server_outages(result: CachedResult[StatusSnapshot]) -> dict[str, str]:
+    """Describe the unavailable servers, by the doctor's code. Without PostgreSQL, the state of Redis is unknown."""
+    if result.error:
+        return {_DATABASE_OUTAGE: f"Cannot read the status from PostgreSQL: {result.error}"}
+    redis_error = result.value.found.status.redis_error if result.value else None
+    if redis_error:
+        return {_REDIS_OUTAGE: f"Redis is unavailable: {redis_error.removeprefix('Redis: ')}"}
+    return {}

@@ -1,6 +1,7 @@
 """An open page says when its data can no longer be trusted, and recovers by itself."""
 
 import re
+from contextlib import closing
 from urllib.parse import urlsplit
 
 import pytest
@@ -8,6 +9,7 @@ from playwright.sync_api import expect
 
 from outbox import Job, jobs
 from outbox.postgres import schema
+from tests.consumer.dashboard.test_job_lists import Mailer
 from tests.support.browser import browser as browser
 from tests.support.browser import open_page, serve
 from tests.support.dead_letter_commands import DeadLetterCommands
@@ -47,6 +49,37 @@ def test_open_pages_report_that_postgresql_has_stopped(browser, own_postgres, re
         for page in pages:
             expect(page).not_to_have_title(UNAVAILABLE, **PATIENT)
             expect(page.locator("#outage")).to_be_hidden()
+
+
+def test_pages_that_are_opened_during_an_outage_recover_but_an_action_is_not_repeated(
+    browser, own_postgres, own_valkey
+):
+    postgres, redis = own_postgres(), own_valkey()
+    for branch in ("outbox", "consumer"):
+        schema.upgrade(postgres.url, branch)
+    mailer = Mailer(postgres.url, redis.url, "")
+    with closing(mailer.worker), serve(postgres.url, redis.url) as url, open_page(browser, url) as overview:
+        action = tab(overview, f"{url}/consumers/")
+        overview.goto("about:blank")
+        postgres.stop()
+        with action.expect_navigation():
+            action.get_by_role("button", name="Pause mailer").click()
+        doctor, consumers, queue = (tab(overview, url + path) for path in ("/doctor", "/consumers/", "/jobs/mail/"))
+        for page in (action, doctor, consumers, queue):
+            expect(page.locator("main")).to_contain_text("PostgreSQL")
+        postgres.start()
+        expect(doctor.locator("main")).not_to_contain_text("unavailable", **PATIENT)
+        expect(queue.get_by_role("heading", level=1)).to_have_text("mail", **PATIENT)
+        expect(consumers.get_by_role("button", name="Pause mailer")).to_be_visible(**PATIENT)
+        expect(action.locator("main")).to_contain_text("The action may have been done")
+
+        redis.stop()
+        expect(doctor.locator("main")).to_contain_text("Redis is unavailable", **PATIENT)
+        search = tab(overview, f"{url}/event?id=send_receipt")
+        expect(search.locator("#outage")).to_contain_text("Redis is unavailable", **PATIENT)
+        with search.expect_navigation():
+            redis.start()
+        expect(doctor.locator("main")).not_to_contain_text("unavailable", **PATIENT)
 
 
 def test_open_pages_report_that_the_dashboard_hangs(browser, database_url, redis_url, prefix):
