@@ -19,6 +19,7 @@ from consumer.dashboard.database import QUERY_TIMEOUT_SECONDS, ConsumerDatabases
 from consumer.dashboard.formatting import posted_time
 from consumer.dashboard.idle import Idle, IdleConsumers, report_idle
 from consumer.dashboard.payloads import redact
+from consumer.dashboard.refused_runs import explain_refusal
 from consumer.dashboard.security import acting_user
 from consumer.ledger import Connection, Operations, Selection
 from consumer.ledger.operator.activity import Activity, PeriodCounts
@@ -154,13 +155,12 @@ def create_blueprint(
         with databases.open(name) as (connection, operations):
             queries = Schedules(name, operations.schema)
             now, stored = queries.load(connection)
-            if type not in stored or not stored[type].is_described:
-                flash("No run was added, because the schedule has been removed.", "warning")
-            elif queries.run_now(connection, type, now, previous):
+            if type in stored and queries.run_now(connection, type, now, previous):
                 flash(f"Added a run of {type}.")
                 report_idle(idle_consumers.find(connection, operations.schema, name))
             else:
-                flash(f"A run of {type} had already been added.", "warning")
+                schedule = next((each for each in _read_schedules(connection, operations) if each.type == type), None)
+                flash(explain_refusal(schedule, previous, posted_time("next_run")), "warning")
         return actions.go_back(url_for(".consumer", name=name))
 
     return blueprint
@@ -203,8 +203,12 @@ def _read_details(databases: ConsumerDatabases, idle_consumers: IdleConsumers, n
             [group for group in groups if group.error != SCHEDULED],  # these jobs have not failed
             paging.query_page(waiting, "after", _ROWS, lambda row: (row.number,)),
             paging.query_page(blocked, "blocked_after", _ROWS, lambda key: (key.behind, key.topic, key.key)),
-            (schedules(connection, operations.schema) or {}).get(name, []),
+            _read_schedules(connection, operations),
         )
+
+
+def _read_schedules(connection: Connection, operations: Operations) -> list[ScheduleSummary]:
+    return (schedules(connection, operations.schema) or {}).get(operations.consumer, [])
 
 
 def _count_events(databases: ConsumerDatabases, name: str, by_minute: bool) -> PeriodCounts:

@@ -24,6 +24,7 @@ from tests.support import cached_cli
 from tests.support.browser import PHONE, open_page, serve
 from tests.support.browser import browser as browser
 from tests.support.dashboard import UNSAFE_TEXT, client, csrf_field, log_in
+from tests.support.forms import form, messages
 from tests.support.relay_harness import TOPIC, note
 from tests.support.waiting import eventually
 
@@ -182,22 +183,58 @@ def test_form_adds_one_run_and_needs_write_access(started):
     scene, worker = started(periodic())
     url, path = scene.production.url, "/consumers/ledger/"
     operator, reader = log_in(client(url)), log_in(client(url, dashboard_read_only=True))
-    form = csrf_field(operator.get(path)) | {"type": "interest", "previous": "", "shown": 1}
+    fields = csrf_field(operator.get(path)) | {"type": "interest", "previous": "", "shown": 1}
     assert ("Run now" in operator.get(path).text, "Run now" in reader.get(path).text) == (True, False)
-    assert reader.post(path + "run", data=form | csrf_field(reader.get(path))).status_code == 403
+    assert reader.post(path + "run", data=fields | csrf_field(reader.get(path))).status_code == 403
 
     def submit(**changes):
-        return operator.post(path + "run", data=form | changes, follow_redirects=True).text
+        return operator.post(path + "run", data=fields | changes, follow_redirects=True).text
 
     assert "has been removed" in submit(type=UNSAFE_TEXT + "\0")
     page = submit()
-    assert ("Added a run of interest" in page, "Run now" in page, "Retry now" in page) == (True, False, False)
+    assert ("Added a run of interest" in page, "Run now" in page, "Retry now" in page) == (True, True, False)
     step(worker)
     assert "already been added" in submit()  # although the first run has finished
     step(worker)
     assert len(scene.production.effects()) == 1
     Pauses("ledger").begin(scene.production.db)
     assert "Run now" not in operator.get(path).text
+
+
+def offered_run(operator):
+    return form(operator.get("/consumers/ledger/"), "Run now")
+
+
+@pytest.mark.long
+def test_run_now_tells_a_tick_from_an_added_run(started):
+    scene, worker = started(periodic())
+    operator = log_in(client(scene.production.url))
+    miss(scene.production, 1)
+    scene.production.db.execute("UPDATE consumer_schedules SET next_tick = %s", ticks(1))
+    before_the_tick = offered_run(operator)
+    step(worker)
+    [refusal] = messages(before_the_tick.send(operator))
+    assert ("its schedule has created one" in refusal, "has completed" in refusal) == (True, True)
+
+    after_the_tick = offered_run(operator)
+    assert messages(after_the_tick.send(operator))[0] == "Added a run of interest."
+    [refusal] = messages(after_the_tick.send(operator))
+    assert ("had already been added" in refusal, "is waiting" in refusal) == (True, True)
+    step(worker)
+    assert len(scene.production.effects()) == 2
+
+
+@pytest.mark.long
+def test_run_now_says_that_the_last_run_is_retrying(started):
+    scene, worker = started(periodic(fail, retry=Retry(first_seconds=600)))
+    operator = log_in(client(scene.production.url))
+    assert run_now(scene)
+    step(worker)
+    page = offered_run(operator).send(operator)
+    [refusal] = messages(page)
+    assert ("is being retried" in refusal, "already" in refusal) == (True, False)
+    assert form(page, "Retry now")  # the remedy that the message names
+    assert column(scene.production, "SELECT count(*) FROM message_failures") == [1]
 
 
 # --- problems ---------------------------------------------------------------------------------------------------------
@@ -307,15 +344,14 @@ def test_operator_finds_a_blocked_schedule_and_runs_it_again(browser, started):
         page.goto(f"{url}/consumers/ledger/")
         table = page.get_by_role("table", name="Schedules")
         table.get_by_text("blocked", exact=True).wait_for()
-        assert page.evaluate("document.documentElement.scrollWidth") == PHONE["width"]
-        assert not table.get_by_role("button").count()
+        assert page.evaluate("document.documentElement.scrollWidth") <= PHONE["width"]
         table.get_by_role("link").click()
         page.get_by_text("the bank is down").first.wait_for()
         page.go_back()
 
         output(scene, app, "jobs", "cancel", "ledger", ids(1)[0])
         step(worker)
-        table.get_by_role("button", name="Run now: interest").click()  # added by the refresh
+        table.get_by_role("button", name="Run now: interest").click()
         page.get_by_role("status").get_by_text("Added a run of interest").wait_for()
         step(worker)
         table.get_by_text("completed").wait_for()
