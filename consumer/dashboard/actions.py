@@ -9,8 +9,15 @@
 * The URL of the page that offered the action travels as ``back``, through the confirmation, to the redirect.
 
 In the browser, ``forms.js`` ignores the second click of a double click. If that click reaches the next page instead,
-the animation ``appearing`` of ``style.css`` ignores it there. A form must therefore be inside ``main``, with an ID that
-changes with its target, so that a refresh replaces it.
+the animation ``appearing`` of ``style.css`` ignores it there. A form must therefore be inside ``main``.
+
+The rule for every refresh (``patch.js``): it never moves, replaces or disables a control that is in use.
+
+* An element stays with its item. A row is identified by its ID, or else by the link or text that starts its header.
+  A link is identified by its URL. A form needs an ID that changes with its target, so that a refresh replaces it.
+* A control is in use while it has the pointer or the keyboard's focus, and every control is while the pointer moves.
+* A refresh that would move or remove such a control, or change the selected text, is withheld. So is every refresh
+  while rows are selected. The page then gives the age of its data, and the bounds above keep its forms safe.
 """
 
 from __future__ import annotations

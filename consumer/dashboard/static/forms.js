@@ -6,7 +6,7 @@
   const sentAt = new WeakMap();
   document.addEventListener("submit", (event) => {
     const form = event.target;
-    if (form.method !== "post") return;
+    if (form.getAttribute("method") !== "post") return;
     if (event.timeStamp - sentAt.get(form) < REPEAT_MS) event.preventDefault();
     else sentAt.set(form, event.timeStamp);
   });
