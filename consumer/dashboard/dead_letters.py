@@ -40,9 +40,11 @@ def create_blueprint(databases: ConsumerDatabases, idle_consumers: IdleConsumers
             rows, groups = ([], []) if hints else _find(connection, operations, filters)
             totals = {reason: count for kind, reason, count, *_ in operations.totals(connection) if kind == "dead"}
             idle = idle_consumers.find(connection, operations.schema, name)
+            noun = "job" if operations.reads_queues(connection) else "event"
         page = render_template(
             "dead_letters.html",
             name=name,
+            noun=noun,
             page=paging.query_page(rows, "after", _PAGE_SIZE, lambda row: (row.number,)),
             search=filters,
             hints=hints,

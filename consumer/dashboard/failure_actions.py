@@ -40,7 +40,8 @@ class Action:
     Attributes:
         earlier: Completes "had already", for the rows that no longer need the action.
         runs_handler: Whether a worker must finish what the action begins.
-        queue: The queue that the request selects, if any. Its rows are called jobs.
+        queue: The queue that the request selects, if any.
+        has_jobs: Whether the rows are jobs, even if no queue is selected.
     """
 
     verb: str
@@ -52,10 +53,11 @@ class Action:
     runs_handler: bool = True
     name: str = ""
     queue: str | None = None
+    has_jobs: bool = False
 
     @property
     def noun(self) -> str:
-        if self.queue:
+        if self.has_jobs:
             return "waiting job" if self.waiting else "dead-lettered job"
         return "waiting event" if self.waiting else "dead letter"
 
@@ -122,9 +124,9 @@ def add_actions(blueprint: Blueprint, databases: ConsumerDatabases, idle_consume
     def confirm(name: str, action: str) -> ResponseReturnValue:
         """Show the filter and the rows that match it, and bind the form to them."""
         require_write_access()
-        requested = _requested(action)
         with databases.open(name) as (connection, operations):
             with response_timeout(connection, QUERY_TIMEOUT_SECONDS):
+                requested = _requested(connection, operations, action)
                 shown_at = operations.now(connection)
                 selection = _selection(connection, operations, requested)
                 selected = choose(connection, operations, selection, waiting=requested.waiting)
@@ -155,8 +157,8 @@ def add_actions(blueprint: Blueprint, databases: ConsumerDatabases, idle_consume
     @blueprint.post(_ACTION_PATH)
     def apply(name: str, action: str) -> ResponseReturnValue:
         """Run the action up to the time limit. Return to the page, or to the confirmation of the remaining rows."""
-        requested = _requested(action)
         with databases.open(name) as (connection, operations):
+            requested = _requested(connection, operations, action)
             selection = _selection(connection, operations, requested)
             if selection.through is None:
                 actions.refuse_unbound()
@@ -178,9 +180,11 @@ def add_actions(blueprint: Blueprint, databases: ConsumerDatabases, idle_consume
         return actions.go_back(requested.list_url(name))
 
 
-def _requested(action: str) -> Action:
+def _requested(connection: Connection, operations: Operations, action: str) -> Action:
     topic = search.filters().get("topic", "")
-    return replace(_ACTIONS[action], name=action, queue=queue_of(topic) if is_queue(topic) else None)
+    queue = queue_of(topic) if is_queue(topic) else None
+    has_jobs = queue is not None or operations.reads_queues(connection)
+    return replace(_ACTIONS[action], name=action, queue=queue, has_jobs=has_jobs)
 
 
 def _selection(connection: Connection, operations: Operations, action: Action) -> Selection:

@@ -38,9 +38,9 @@ _JOINERS = {"\N{ZERO WIDTH NON-JOINER}", "\N{ZERO WIDTH JOINER}"}
 SKIP_EXPLANATIONS = {
     SkipReason.CUT: "they were stored truncated and cannot be requeued",
     SkipReason.LOST: "the producer has lost these events and will reuse their versions; repeat the changes there",
-    SkipReason.DONE: "their events, or newer versions, have since been applied; discard them",
-    SkipReason.HOOK_FAILED: "their events were applied, but commit hooks failed; do the hooks' work, then discard them",
-    SkipReason.WAITING: "their events are already scheduled for retry",
+    SkipReason.DONE: "they, or newer versions, have since been applied; discard them",
+    SkipReason.HOOK_FAILED: "they were applied, but commit hooks failed; do the hooks' work, then discard them",
+    SkipReason.WAITING: "they are already scheduled for retry",
     SkipReason.BUSY: "other transactions have locked their ledger rows; try again",
     SkipReason.GONE: "another transaction has locked, requeued or deleted them",
     SkipReason.RUNNING: "a worker is running them, or crashed and its lease has not expired; try again",

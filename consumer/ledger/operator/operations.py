@@ -99,6 +99,11 @@ class Operations(ConsumerQueries):
         statement = "SELECT DISTINCT consumer FROM {consumer_retention} ORDER BY consumer"
         return [consumer for (consumer,) in self._run(connection, statement)]
 
+    def reads_queues(self, connection: Connection) -> bool:
+        """Return whether the consumer is registered for queues, and so has jobs instead of events."""
+        statement = "SELECT FROM {consumer_retention} WHERE consumer = %s AND starts_with(topic, %s) LIMIT 1"
+        return self._run(connection, statement, (self.consumer, QUEUE_PREFIX)).fetchone() is not None
+
     def dead_letters(self, connection: Connection, selection: Selection) -> Iterator[FailedMessage]:
         """Stream dead letters by number. Requires a transaction. Scans dead_letters_pkey or sorts index matches."""
         columns = f"{_DEAD_COLUMNS}, {CONTEXT_FIELDS}"

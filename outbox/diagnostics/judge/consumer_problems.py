@@ -113,7 +113,7 @@ def _is_deployment_missing(consumer: ConsumerStatus, thresholds: Thresholds) -> 
 
 
 def _limit_advice(reason: str | None) -> str:
-    return "Fix the cause of the failures" + ("." if reason == "waiting" else ", then requeue the events.")
+    return "Fix the cause of the failures" + ("." if reason == "waiting" else ", then requeue the dead letters.")
 
 
 def _topics(summaries: Iterable[FailureSummary]) -> list[str]:
@@ -206,7 +206,7 @@ def operator_pause(consumer: ConsumerStatus) -> Finding:
     return warning(
         "operator-pause",
         f"consumer {consumer.name} is {failures.describe_operator_pause(consumer)}",
-        f"Its events wait until you run `consumer resume {consumer.name}`.{database_note(consumer)}",
+        f"It processes nothing until you run `consumer resume {consumer.name}`.{database_note(consumer)}",
     ).about(consumer.name)
 
 

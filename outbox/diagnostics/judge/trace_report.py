@@ -166,6 +166,12 @@ class Trace:
         return self.delayed if self.delayed and is_queue(self.delayed.topic) else None
 
     @property
+    def noun(self) -> str:
+        """``job`` if it is known to belong to a queue, and otherwise ``event``."""
+        topic = self.subject.topic if self.subject else self.stream
+        return "job" if self.job or is_queue(topic or "") else "event"
+
+    @property
     def recorded_by(self) -> set[str]:
         """The consumers whose tables have a row for the event."""
         return {row.consumer for rows in (self.ledger, self.dead, self.waiting, self.history) for row in rows or ()}
@@ -240,18 +246,24 @@ def _absence_step(found: Trace) -> TraceStep:
     where = f"schema {found.schema!r}" + (f" of outbox {found.outbox}" if found.outbox else "")
     if not found.searched:
         do = "see: outbox trace with a larger --seconds"
-        return TraceStep(None, "outbox", f"older than the events searched in {where}, or not in it", "unknown", do)
+        return TraceStep(
+            None, "outbox", f"older than the {found.noun}s searched in {where}, or not in it", "unknown", do
+        )
     created = creation_time(found.id)
     kept = _format_time(found.kept_since) if found.kept_since else None
     if found.is_foreign is False:
-        text = f"no longer in {where}, which retains events since {kept}" if kept else f"not in {where}, which is empty"
+        text = (
+            f"no longer in {where}, which retains {found.noun}s since {kept}"
+            if kept
+            else f"not in {where}, which is empty"
+        )
         return TraceStep(None, "outbox", text)
     may_be_older = found.kept_since and not (created and created >= found.kept_since)
     if found.known:
-        other = f"it predates the oldest retained event ({kept})" if may_be_older else "a restore has removed it"
+        other = f"it predates the oldest retained {found.noun} ({kept})" if may_be_older else "a restore has removed it"
         return TraceStep(None, "outbox", f"not in {where}", "unknown", f"either another outbox recorded it, or {other}")
     # The outbox keeps nothing of an uncommitted transaction, so no cause can be confirmed.
-    older = f", it may predate the oldest retained event ({kept})" if may_be_older else ""
+    older = f", it may predate the oldest retained {found.noun} ({kept})" if may_be_older else ""
     do = (
         f"its transaction may not have committed{older}, another outbox may have recorded it, or the ID, schema "
         "(--schema) or database (DATABASE_URL) may be wrong"
@@ -279,7 +291,7 @@ def _published(found: Trace) -> Iterator[TraceStep]:
     yield TraceStep(batch.sealed_at, "relay", "picked up by the relay")
     name = f"{place} {queue_of(found.stream or '')}"
     if found.redis_error:
-        do = "check that Redis is available; the relay republishes missing events"
+        do = f"check that Redis is available; the relay republishes missing {found.noun}s"
         yield TraceStep(None, place, f"{name}: {found.redis_error}", "unknown", do)
     elif _is_published(found):
         if found.entry:
@@ -297,7 +309,7 @@ def _published(found: Trace) -> Iterator[TraceStep]:
             do = f"the relay has paused the {place} ({found.paused}): see `outbox status`"
             yield TraceStep(None, place, text, "wrong", do)
         elif (found.now - batch.sealed_at).total_seconds() < _OVERDUE_SECONDS:
-            yield TraceStep(None, place, text, "open", "the relay should publish the event shortly")
+            yield TraceStep(None, place, text, "open", f"the relay should publish the {found.noun} shortly")
         else:
             yield TraceStep(None, place, text, "wrong", "check `outbox status` and the relay's log")
 
@@ -329,7 +341,9 @@ def _unsealed_step(found: Trace, event: OutboxRow) -> TraceStep:
     if found.relays is None:
         return TraceStep(None, "relay", text, state, "check that a relay is running with `outbox status`")
     if state == "open":
-        return TraceStep(None, "relay", text, state, "a relay is connected and should publish the event shortly")
+        return TraceStep(
+            None, "relay", text, state, f"a relay is connected and should publish the {found.noun} shortly"
+        )
     return TraceStep(None, "relay", text, state, "check the relay's log and run `outbox doctor`")
 
 
@@ -340,7 +354,7 @@ def _is_published(found: Trace) -> bool:
 def _consumed(found: Trace) -> Iterator[TraceStep]:
     yield from _job(found)
     if _is_published(found) and not found.consumer_names:
-        do = "start one with `consumer run`; it will receive the events still in Redis"
+        do = f"start one with `consumer run`; it will receive the {found.noun}s still in Redis"
         yield TraceStep(None, "consumer", "no consumer has subscribed yet", "open", do)
     for past in found.history or ():
         failure = _describe_failure(past.attempts, past.error or past.error_class)
@@ -386,6 +400,8 @@ def _ledger_steps(found: Trace, row: LedgerRow) -> Iterator[TraceStep]:
         if not is_discarded and not any(dead.consumer == name for dead in found.dead or ()):
             text = f"dead-lettered by {name}; the dead letter has been discarded or has expired"
             yield TraceStep(row.processed_at, "consumer", text, "past", consumer=name)
+    elif row.outcome == "cancelled":  # the consumer's ledger records it, but no worker cancels a job
+        yield TraceStep(row.processed_at, "queue", "cancelled by an operator or the application")
     elif row.outcome == "stale":
         yield _stale_step(found, row)
     elif row.outcome == "applied" and any(each.name == name and each.is_ignored for each in found.groups):
@@ -445,7 +461,7 @@ def _waiting_step(found: Trace, failure: FailureRecord) -> TraceStep:
     if failure.reason == "no_handler" and failure.error_class == PayloadMismatch.__name__:
         text = f"parked by {name} for a worker that can read its payload"
     elif failure.reason == "no_handler":
-        text = f"parked by {name} until it has a handler for the event's type"
+        text = f"parked by {name} until it has a handler for the {found.noun}'s type"
     elif failure.reason == "no_order":
         text = f"parked by {name} until its handler states an order"
     elif failure.reason == "gap":
@@ -487,7 +503,7 @@ def _delivery_step(found: Trace, group: GroupTrace, done: bool) -> TraceStep:
         progress = "not acknowledged yet" if done else "pending"
         claim = f"claimed by {group.by} for {format_duration(group.seconds or 0)}"
         times = f"{group.count} times" if group.count > 1 else "once"
-        do = "if that process has crashed, another reclaims the event within CONSUMER_CLAIM_SECONDS"
+        do = f"if that process has crashed, another reclaims the {found.noun} within CONSUMER_CLAIM_SECONDS"
         return TraceStep(None, "consumer", f"{progress} in group {name}: {claim}, delivered {times}", "open", do)
     if gap := group.gap:
         state: State = "open" if gap.condition == "backfilling" else "wrong"
