@@ -39,11 +39,11 @@ def test_every_page_of_a_paused_consumer_says_so(mailer, failed):
         assert re.search(r"aused by dashboard since \d{4}-\d\d-\d\d [\d:]{8} UTC: &lt;b&gt;stocktaking", text), path
         assert "immediately" not in text
     done, warning = messages(confirm(browser, "/dead/mailer/requeue"))
-    assert (done, "is paused" in warning) == ("1 dead letter requeued.", True)
+    assert (done, "is paused" in warning) == ("1 dead-lettered job requeued.", True)
 
 
 def test_requeue_says_whether_a_worker_runs(mailer, failed):
-    assert messages(confirm(live_client(mailer), "/dead/mailer/requeue")) == ["1 dead letter requeued."]
+    assert messages(confirm(live_client(mailer), "/dead/mailer/requeue")) == ["1 dead-lettered job requeued."]
     browser = live_client(mailer)
     mailer.run_until(lambda: "Requeue all" in browser.get("/dead/mailer/").text)
     mailer.worker.close()
