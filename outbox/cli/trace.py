@@ -150,7 +150,7 @@ def _trace_argument(text: str, schema: str | None, payload: bool, seconds: float
     is_key = _has_results(by_key, as_json)
     has_history = is_key or bool(correlated.traces)
     if as_json:
-        record = _trace_record(found) if found else {"known": False}
+        record: dict[str, Any] = _trace_record(found) if found else {"known": False}
         record["key_events"] = [_listed_record(each) for each in by_key.traces]
         record["correlated_events"] = [_listed_record(each) for each in correlated.traces]
         _print_json(record)
