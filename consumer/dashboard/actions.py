@@ -16,6 +16,7 @@ The rule for every refresh (``patch.js``): it never moves, replaces or disables 
 * An element stays with its item. A row is identified by its ID, or else by the link or text that starts its header.
   A link is identified by its URL. A form needs an ID that changes with its target, so that a refresh replaces it.
 * A control is in use while it has the pointer or the keyboard's focus, and every control is while the pointer moves.
+  One that has only the focus may move sideways with its column, or each growing count would stop the page.
 * A refresh that would move or remove such a control, or change the selected text, is withheld. So is every refresh
   while rows are selected. The page then gives the age of its data, and the bounds above keep its forms safe.
 """

@@ -1,6 +1,6 @@
 // Changes a page in place to match a fresh copy, and tells beforehand whether that would disturb the user.
 // This is the refresh rule of actions.py.
-const CONTROLS = "a, button, input, select, summary";
+const CONTROLS = ":is(a, button, input, select, summary)";
 // The first of these attributes that an element has tells it from its siblings.
 const IDENTIFIERS = ["id", "rel", "href", "name", "value", "aria-labelledby", "aria-label"];
 const AIMING_MS = 500; // a pointer that has moved within this time may be on its way to any control
@@ -69,7 +69,7 @@ function isInUse(node) {
 }
 
 function controlsInUse() {
-  return document.querySelectorAll(`:is(${CONTROLS}):is(:hover, :focus-visible)`);
+  return document.querySelectorAll(`${CONTROLS}:is(:hover, :focus-visible)`);
 }
 
 // The innermost element that contains all the selected text, or null.
@@ -84,21 +84,27 @@ function selectedElement() {
 // Any change can do that, through a column's width or a wrapped line, so the browser lays out a patched copy.
 export function wouldDisturb(root, fresh) {
   const isAiming = performance.now() - pointerMovedAt < AIMING_MS;
-  const controls = isAiming ? document.querySelectorAll(CONTROLS) : controlsInUse();
+  const targets = [...root.querySelectorAll(isAiming ? CONTROLS : `${CONTROLS}:hover`)];
+  const focused = root.querySelector(`${CONTROLS}:focus-visible`);
   const selected = selectedElement();
-  if (!controls.length && !selected) return false;
+  if (!targets.length && !focused && !selected) return false;
 
   const trial = root.cloneNode(true);
   const copies = pairElements(root, trial);
   patch(trial, fresh);
   root.after(trial);
-  const isKept = (element) => copies.get(element).isConnected;
-  const isInPlace = (element) => isKept(element) && box(element, root) === box(copies.get(element), trial);
-  const hasSameText = (element) => isKept(element) && element.textContent === copies.get(element).textContent;
-  const movesControl = [...controls].some((control) => copies.has(control) && !isInPlace(control));
-  const changesSelection = copies.has(selected) && !hasSameText(selected);
+
+  function changes(element, measure) {
+    const copy = copies.get(element);
+    if (!copy) return false;
+    return !copy.isConnected || measure(copy, trial) !== measure(element, root);
+  }
+
+  const movesTarget = targets.some((target) => changes(target, box));
+  const movesFocus = changes(focused, top); // the keyboard needs no aim, so columns may change their widths
+  const changesSelection = changes(selected, (element) => element.textContent);
   trial.remove();
-  return movesControl || changesSelection;
+  return movesTarget || movesFocus || changesSelection;
 }
 
 function pairElements(original, copy) {
@@ -107,11 +113,15 @@ function pairElements(original, copy) {
   return new Map([[original, copy], ...pairs]);
 }
 
-// An element's position within `root` and its size, in whole pixels.
+// Positions are relative to `root`, in whole pixels.
+function top(element, root) {
+  return Math.round(element.getBoundingClientRect().y - root.getBoundingClientRect().y);
+}
+
 function box(element, root) {
-  const { x, y, width, height } = element.getBoundingClientRect();
-  const origin = root.getBoundingClientRect();
-  return [x - origin.x, y - origin.y, width, height].map(Math.round).join();
+  const { x, width, height } = element.getBoundingClientRect();
+  const left = x - root.getBoundingClientRect().x;
+  return [left, top(element, root), width, height].map(Math.round).join();
 }
 
 // Keeps the browser from scrolling in response to the next changes, which would move every control.

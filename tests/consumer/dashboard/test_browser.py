@@ -94,6 +94,7 @@ def test_refresh_updates_counts_and_preserves_focus(
 ) -> None:
     with open_page(browser, example_url) as page:
         page.evaluate("window.notReloaded = true")
+        page.get_by_text("Doctor reports").wait_for()  # arrives with a refresh, and moves the link
         page.get_by_role("link", name="invoices").focus()
         assert page.locator(".pipeline strong").nth(0).text_content() == "42"
         monkeypatch.setitem(example.UNSEALED, "payments", (1_038, 0.02))

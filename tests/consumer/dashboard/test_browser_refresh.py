@@ -162,6 +162,22 @@ def test_change_that_moves_nothing_in_use_is_shown(browser, rows, mailer):
     assert rows.all("SELECT key FROM message_failures WHERE next_attempt_at < %s", LATER) == [("middle",)]
 
 
+def test_column_changes_its_width_under_the_focus_but_not_under_the_pointer(browser, rows, mailer):
+    add_blocked_key(rows, mailer, "middle")
+    with operator(browser, mailer, WALLET) as page:
+        link = page.get_by_role("link", name="credited").first
+        link.hover()
+        link.focus()
+        box = link.bounding_box()
+        add_blocked_key(rows, mailer, "z" * 30)
+        refresh(page)
+        assert link.bounding_box() == box
+        page.mouse.move(0, 0)
+        refresh(page)
+        assert link.bounding_box()["x"] > box["x"]
+        expect(link).to_be_focused()
+
+
 def test_no_other_control_takes_the_place_of_one_whose_item_is_gone(browser, rows, mailer):
     for name in ("a", "b"):
         add_error(rows, mailer, name)
