@@ -102,3 +102,13 @@ def test_command_names_the_dead_letters_that_block_it(wallet):
     assert wallet.requeue(*last_two, "--id", "1", "--id", "2").exit_code == 0
     wallet.work()
     assert wallet.applied == [1, 3, 4, 5, 6]
+
+
+def test_dead_letters_beyond_the_listed_ones_are_requeued_too(wallet, monkeypatch):
+    monkeypatch.setattr("consumer.operations.dead_letters._EXAMPLES", 1)
+    wallet.receive(2, 3, 4)
+    wallet.time_out(2)
+    wallet.time_out(3)
+    page = wallet.press_skip()
+    assert (linked_dead_letters(page), "There are more" in page.text) == (["1"], True)
+    assert messages(confirm(wallet.browser, link(page, "Requeue")))[0] == "2 dead letters requeued."
