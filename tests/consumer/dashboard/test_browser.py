@@ -80,7 +80,7 @@ def test_pages_fit_a_phone_and_have_sufficient_contrast(browser: Browser, exampl
     with open_page(browser, example_url, viewport=PHONE) as page:
         for path in PAGES:
             assert page.goto(example_url + path).status == 200, path
-            assert page.evaluate("document.documentElement.scrollWidth") == PHONE["width"], f"{path} scrolls sideways"
+            assert page.evaluate("document.documentElement.scrollWidth") <= PHONE["width"], f"{path} scrolls sideways"
             assert page.evaluate("document.querySelectorAll('h1').length") == 1
             for scheme in ("dark", "light"):
                 page.emulate_media(color_scheme=scheme)

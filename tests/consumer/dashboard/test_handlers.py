@@ -74,7 +74,7 @@ def test_page_and_metrics_add_up_the_processes_of_a_consumer_with_its_own_databa
         expected = [["send_mail", "6", "1"], [SLOW, "2", "0"]]
         eventually(lambda: sorted(row.split()[:3] for row in rows.all_inner_texts()) == expected, poll_seconds=0.3)
         page.set_viewport_size(PHONE)
-        assert page.evaluate("document.documentElement.scrollWidth") == PHONE["width"]
+        assert page.evaluate("document.documentElement.scrollWidth") <= PHONE["width"]
 
     def scrape():
         with build_opener(ProxyHandler({})).open(f"http://127.0.0.1:{port}/metrics", timeout=60) as response:

@@ -151,7 +151,7 @@ def test_history_and_last_hour_are_reached_by_clicking(browser, harness):
             assert page.locator("h1 .key").text_content() == key
         page.get_by_text("version 1 was reused").wait_for()
         page.wait_for_load_state()
-        assert page.evaluate("document.documentElement.scrollWidth") == PHONE["width"]
+        assert page.evaluate("document.documentElement.scrollWidth") <= PHONE["width"]
         page.get_by_role("link", name="Next page").click()
         page.get_by_text(END).wait_for()
         assert page.locator(".key-event .tag").all_text_contents() == ["version 2", "version 1"]

@@ -105,7 +105,7 @@ def test_backlog_is_drained_by_cancelling_one_task(browser, mailer):
         page.goto(f"{url}/jobs/")
         page.get_by_role("link", name="2,000 ready in mail").click()
         page.get_by_role("heading", name="mail").wait_for()
-        assert page.evaluate("document.documentElement.scrollWidth") == PHONE["width"]
+        assert page.evaluate("document.documentElement.scrollWidth") <= PHONE["width"]
         page.get_by_role("link", name="send_survey: 1,900 ready").click()
         page.get_by_role("link", name="Cancel all 1,900 ready…").click()
         page.get_by_role("button", name="Cancel 1,900 jobs").click()

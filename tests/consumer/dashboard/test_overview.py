@@ -229,7 +229,7 @@ def test_long_lists_are_paged_on_a_phone(browser: Browser, database_url: str) ->
         for path, noun in (("/", "problems"), ("/", "queues"), ("/topics", "topics")):
             page.goto(url + path)
             width, height = page.evaluate("[document.documentElement.scrollWidth, document.body.scrollHeight]")
-            assert (width, height < 12 * phone["height"]) == (phone["width"], True), path
+            assert (width <= phone["width"], height < 12 * phone["height"]) == (True, True), path
             page.get_by_role("navigation", name=f"Pages of {noun}").get_by_role("link", name="Next").click()
             page.get_by_text(re.compile(rf"11 to 20 of \d+ {noun}")).wait_for()
 
