@@ -50,7 +50,7 @@ def test_a_list_in_memory_continues_after_items_have_gone(name):
 
     first = read("/?search=x", items)
     assert (first.rows, first.first) == (items[:2], None)
-    for present in (items, items[1:], items[2:]):
+    for present in (items, items[1:], items[:1] + items[2:], items[2:]):
         second = read(first.next, present)
         assert (second.rows, second.first) == (items[2:4], "/?search=x")
     last = read(second.next, items)
