@@ -244,6 +244,7 @@ def test_selected_jobs_are_the_ones_confirmed(browser, rows, mailer):
     (job_id,) = mailer.enqueue("send_receipt", run_at=timedelta(days=999))
     with operator(browser, mailer, JOBS) as page:
         page.get_by_role("checkbox").check()
+        page.mouse.move(0, 0)
         add_job(rows, mailer, "early")
         refresh(page, 3)
         expect(page.locator("#withheld")).to_be_visible()
