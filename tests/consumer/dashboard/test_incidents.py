@@ -91,7 +91,7 @@ def test_bad_deploy_with_three_error_classes(browser, shop):
         page.get_by_text("2 dead letters discarded.").wait_for()
         eventually(lambda: len(shop.shipped()) == 8)
 
-        page.get_by_label("Search by ID, key, context value or task").fill("order-0")
+        page.get_by_label("Search by ID").fill("order-0")
         page.keyboard.press("Enter")
         page.get_by_text("cannot ship book to order-0").wait_for()
         assert "applied" in page.locator("main").inner_text()

@@ -50,7 +50,7 @@ class Dashboard:
 
     def search(self, query):
         """Return the text of each event that the search finds, newest first."""
-        self.page.get_by_label("Search by ID, key, context value or task").fill(query)
+        self.page.get_by_label("Search by ID").fill(query)
         with self.page.expect_navigation():
             self.page.keyboard.press("Enter")
         return self.page.locator(".key-event").all_inner_texts()
