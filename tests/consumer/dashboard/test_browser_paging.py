@@ -30,6 +30,7 @@ def open_list(browser, mailer, path):
 def refresh(page):
     """Run one refresh of a live page, and reload any other."""
     if page.locator("main[data-live]").count():
+        page.mouse.move(0, 0)  # a refresh waits while it would move the control under the pointer
         page.evaluate("document.querySelector('h1').firstChild.data = 'outdated'")
         page.clock.run_for(2000)
         page.get_by_role("heading", name="outdated").wait_for(state="detached")

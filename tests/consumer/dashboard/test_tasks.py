@@ -107,6 +107,7 @@ def test_queue_page_refreshes_until_a_job_is_selected_or_the_queue_is_large(brow
         eventually(lambda: next_request() == "/outages")  # asked instead of using the reply
         assert page.get_by_role("checkbox").count() == 1
         page.get_by_role("checkbox").uncheck()
+        page.mouse.move(0, 0)  # a refresh waits while it would move the control under the pointer
         next_request()
         page.get_by_role("link", name="a: 2 ready").wait_for()
         mailer.enqueue("a")
