@@ -15,7 +15,7 @@ from flask.typing import ResponseReturnValue
 from consumer.dashboard import actions, paging, summary
 from consumer.dashboard.cache import CachedQuery
 from consumer.dashboard.charts import bar_chart
-from consumer.dashboard.database import QUERY_TIMEOUT_SECONDS, ConsumerDatabases, ConsumerElsewhere
+from consumer.dashboard.database import QUERY_TIMEOUT_SECONDS, ConsumerDatabases, ConsumerElsewhere, read_timeout
 from consumer.dashboard.formatting import posted_time
 from consumer.dashboard.idle import Idle, IdleConsumers, report_idle
 from consumer.dashboard.payloads import redact
@@ -34,7 +34,6 @@ from outbox.diagnostics.rates import StatusSnapshot
 from outbox.doctor import Finding
 from outbox.envelope import is_queue
 from outbox.errors import OutboxError
-from outbox.postgres.connections import response_timeout
 from outbox.text.formatting import one_line
 from outbox.transport import queue_of
 from outbox.transport.reports import ConsumerStatus, Pause, ScheduleSummary
@@ -191,7 +190,7 @@ def _read_pauses(connection: Connection, schema: str) -> dict[str, Pause | None]
 
 def _read_details(databases: ConsumerDatabases, idle_consumers: IdleConsumers, name: str) -> Details:
     (after,) = paging.cursor("after", int) or (0,)
-    with databases.open(name) as (connection, operations), response_timeout(connection, QUERY_TIMEOUT_SECONDS):
+    with databases.open(name) as (connection, operations), read_timeout(connection, QUERY_TIMEOUT_SECONDS):
         read_at = operations.now(connection)
         with connection.transaction():
             waiting = list(operations.waiting(connection, Selection(blocked=False, after=after, limit=_ROWS + 1)))
@@ -213,6 +212,6 @@ def _read_schedules(connection: Connection, operations: Operations) -> list[Sche
 
 def _count_events(databases: ConsumerDatabases, name: str, by_minute: bool) -> PeriodCounts:
     # A ledger that is not cached takes a disk read per sampled page.
-    with databases.open(name) as (connection, operations), response_timeout(connection, 6 * QUERY_TIMEOUT_SECONDS):
+    with databases.open(name) as (connection, operations), read_timeout(connection, 6 * QUERY_TIMEOUT_SECONDS):
         activity = Activity(name, operations.schema)
         return activity.last_hour(connection) if by_minute else activity.last_day(connection)

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator
-from contextlib import contextmanager
+from contextlib import AbstractContextManager, contextmanager
 from typing import Final, TypeVar
 
 import psycopg
@@ -33,6 +33,11 @@ QUERY_TIMEOUT_SECONDS: Final = 5.0
 #: Time that a page waits for a query that it can do without, such as one that failed last time.
 _SHORT_WAIT_SECONDS: Final = 0.25
 _SETTING: Final = DashboardSettings.variable("dashboard_consumer_databases")
+
+
+def read_timeout(connection: Connection, seconds: float) -> AbstractContextManager[None]:
+    """Limit the time of a block of reads. Pages repeat their requests, so abandoned statements would accumulate."""
+    return connections.response_timeout(connection, seconds, cancel=True)
 
 
 def with_connect_timeout(settings: DashboardSettings) -> DashboardSettings:
@@ -81,7 +86,7 @@ class ConsumerDatabase:
 
     def read_names(self) -> set[str] | None:
         """Return its current consumers and the topics of their queues, or None if it has no consumer tables."""
-        with self.connect() as connection, connections.response_timeout(connection, QUERY_TIMEOUT_SECONDS):
+        with self.connect() as connection, read_timeout(connection, QUERY_TIMEOUT_SECONDS):
             if not self._tables_required and schemas.read_revision(connection, "consumer", self.schema) is None:
                 return None
             schemas.check_revision(connection, "consumer", self.schema)
@@ -158,7 +163,7 @@ class ConsumerDatabases:
                 try:
                     with (
                         database.connect() as connection,
-                        connections.response_timeout(connection, QUERY_TIMEOUT_SECONDS),
+                        read_timeout(connection, QUERY_TIMEOUT_SECONDS),
                     ):
                         results.append(function(connection, database.schema))
                 except psycopg.Error as failure:

@@ -9,13 +9,12 @@ from flask import Blueprint, abort, render_template, request
 from flask.typing import ResponseReturnValue
 
 from consumer.dashboard import paging, search
-from consumer.dashboard.database import QUERY_TIMEOUT_SECONDS, ConsumerDatabases
+from consumer.dashboard.database import QUERY_TIMEOUT_SECONDS, ConsumerDatabases, read_timeout
 from consumer.dashboard.failure_actions import add_actions
 from consumer.dashboard.idle import IdleConsumers
 from consumer.ledger import Connection, Operations, Selection
 from consumer.ledger.operator.inspection import count_dead_letters
 from consumer.ledger.operator.selection import ErrorGroup, FailedMessage
-from outbox.postgres.connections import response_timeout
 
 #: Dead letters per page.
 _PAGE_SIZE: Final = 25
@@ -35,7 +34,7 @@ def create_blueprint(databases: ConsumerDatabases, idle_consumers: IdleConsumers
     @blueprint.get("/<name>/")
     def list_dead_letters(name: str) -> ResponseReturnValue:
         filters = search.filters()
-        with databases.open(name) as (connection, operations), response_timeout(connection, QUERY_TIMEOUT_SECONDS):
+        with databases.open(name) as (connection, operations), read_timeout(connection, QUERY_TIMEOUT_SECONDS):
             hints = search.hints(connection, operations, filters)
             rows, groups = ([], []) if hints else _find(connection, operations, filters)
             totals = {reason: count for kind, reason, count, *_ in operations.totals(connection) if kind == "dead"}
@@ -59,7 +58,7 @@ def create_blueprint(databases: ConsumerDatabases, idle_consumers: IdleConsumers
         payload = "payload" in request.args
         with (
             databases.open(name) as (connection, operations),
-            response_timeout(connection, QUERY_TIMEOUT_SECONDS),
+            read_timeout(connection, QUERY_TIMEOUT_SECONDS),
             connection.transaction(),
         ):
             row = next(operations.dead_letters_with_fields(connection, Selection(numbers=(number,))), None)

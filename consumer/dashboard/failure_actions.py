@@ -11,7 +11,7 @@ from flask import Blueprint, flash, redirect, render_template, request, url_for
 from flask.typing import ResponseReturnValue
 
 from consumer.dashboard import actions, search
-from consumer.dashboard.database import QUERY_TIMEOUT_SECONDS, ConsumerDatabases
+from consumer.dashboard.database import QUERY_TIMEOUT_SECONDS, ConsumerDatabases, read_timeout
 from consumer.dashboard.formatting import position, posted_time
 from consumer.dashboard.idle import IdleConsumers, report_idle
 from consumer.dashboard.security import require_write_access
@@ -23,7 +23,6 @@ from consumer.operations.views import SKIP_EXPLANATIONS
 from consumer.operations.waiting import give_up, retry, skip_gap, without_blocked
 from outbox import clock
 from outbox.envelope import is_queue
-from outbox.postgres.connections import response_timeout
 from outbox.settings import Settings
 from outbox.text.counts import format_count
 from outbox.transport import queue_of
@@ -125,7 +124,7 @@ def add_actions(blueprint: Blueprint, databases: ConsumerDatabases, idle_consume
         """Show the filter and the rows that match it, and bind the form to them."""
         require_write_access()
         with databases.open(name) as (connection, operations):
-            with response_timeout(connection, QUERY_TIMEOUT_SECONDS):
+            with read_timeout(connection, QUERY_TIMEOUT_SECONDS):
                 requested = _requested(connection, operations, action)
                 shown_at = operations.now(connection)
                 selection = _selection(connection, operations, requested)

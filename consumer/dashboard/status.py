@@ -16,6 +16,7 @@ from consumer.dashboard.sources import StatusCache
 from outbox.diagnostics.cache import CachedResult
 from outbox.diagnostics.judge.losses import repaired_losses
 from outbox.diagnostics.rates import StatusSnapshot
+from outbox.doctor import Finding
 from outbox.doctor.findings import is_outage
 from outbox.envelope import QUEUE_PREFIX, is_queue
 from outbox.text.formatting import plain
@@ -114,16 +115,22 @@ def register_status_pages(app: Flask, cache: StatusCache, databases: ConsumerDat
     def has_outage() -> bool:
         return bool(describe_outages(_outage_scope()))
 
+    # The outages that the checks found again although the status did not, as when one check exceeds a role's
+    # statement_timeout. Repeating the checks at each refresh would not end them.
+    persistent_outages: set[str] = set()
+
     @app.get("/doctor")
     def doctor() -> ResponseReturnValue:
         """Show the cached findings. They can be a minute old, so a new status decides which servers are available."""
+        nonlocal persistent_outages
         cache.snapshot.expire()
         snapshot = cache.snapshot.get()
         current_outages = _server_outages(snapshot)
-        found_outages = {finding.code for finding in cache.findings.cached or () if is_outage(finding)}
-        if found_outages - current_outages.keys():
+        ended_outages = _found_outages(cache.findings.cached) - current_outages.keys()
+        if ended_outages - persistent_outages:
             cache.findings.expire()
         result = cache.findings.get() if current_outages else cache.findings.get(_CHECKS_WAIT_SECONDS)
+        persistent_outages = ended_outages & _found_outages(result.value)
         levels = {"error": 0, "warning": 1, "ok": 2}
         return render_template(
             "doctor.html",
@@ -143,6 +150,10 @@ def _outage_scope() -> dict[str, str]:
     if request.endpoint in ("event", "doctor"):
         return {"redis": "1"}
     return {key: value for key, value in (request.view_args or {}).items() if key in ("name", "queue")}
+
+
+def _found_outages(findings: list[Finding] | None) -> set[str]:
+    return {finding.code for finding in findings or () if is_outage(finding)}
 
 
 def _server_outages(result: CachedResult[StatusSnapshot]) -> dict[str, str]:

@@ -28,6 +28,8 @@ _T = TypeVar("_T")
 _PREPARE_THRESHOLD: Final = 5
 #: Total connection timeout for all hosts in a URL.
 _CONNECT_SECONDS: Final = 10
+#: Timeout for a cancel request, which a frozen server never answers.
+_CANCEL_SECONDS: Final = 1.0
 #: Detect a dead server within a minute. The URL can override these options.
 _KEEPALIVE_OPTIONS: dict[str, Any] = {
     "keepalives_idle": 15,
@@ -118,10 +120,14 @@ def shut_down(fileno: int) -> None:
 
 
 @contextmanager
-def response_timeout(connection: psycopg.Connection[Any], seconds: float) -> Iterator[None]:
+def response_timeout(connection: psycopg.Connection[Any], seconds: float, *, cancel: bool = False) -> Iterator[None]:
     """Abort the connection if the block takes longer than `seconds`.
 
     A frozen server keeps its connections open, so neither server-side nor TCP timeouts fire.
+
+    Args:
+        cancel: Also cancel the statement, which a server that is only slow would continue without its client. Use it
+            only for reads: a commit that is cancelled while it waits for a synchronous standby becomes visible.
 
     Raises:
         psycopg.OperationalError: The block timed out. The connection is closed.
@@ -133,6 +139,9 @@ def response_timeout(connection: psycopg.Connection[Any], seconds: float) -> Ite
         with guard:
             if not done:
                 timed_out = True
+                if cancel:
+                    with suppress(psycopg.Error):
+                        connection.cancel_safe(timeout=_CANCEL_SECONDS)
                 shut_down(connection.fileno())
 
     timer = threading.Timer(seconds, abort)
@@ -142,7 +151,8 @@ def response_timeout(connection: psycopg.Connection[Any], seconds: float) -> Ite
         yield
     except psycopg.Error as error:
         if timed_out:
-            connection.close()
+            with guard:  # a cancellation ends the block while `abort` still uses the connection
+                connection.close()
             raise psycopg.OperationalError(
                 f"PostgreSQL did not respond within {seconds:g} s; it is hung or overloaded"
             ) from error
