@@ -34,7 +34,7 @@ class Site:
     seconds: float
 
     def timeout(self) -> AbstractContextManager[None]:
-        return connections.response_timeout(self.connection, self.seconds)
+        return connections.response_timeout(self.connection, self.seconds, cancel=True)
 
 
 @contextmanager

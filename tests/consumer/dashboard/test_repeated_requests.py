@@ -9,6 +9,8 @@ from outbox.doctor import Finding
 from tests.support.dashboard import client, empty_trace, events_by_key, log_in, snapshot
 from tests.support.waiting import eventually
 
+WAITING = "SELECT count(*) FROM pg_stat_activity WHERE datname = current_database() AND wait_event_type = 'Lock'"
+
 
 def test_doctor_does_not_repeat_a_check_that_fails_on_an_available_server_at_each_refresh():
     runs = []
@@ -32,11 +34,20 @@ def test_page_that_times_out_leaves_no_query_on_the_server(dead_letters, databas
     monkeypatch.setattr(ConsumerDatabases, "locate", lambda databases, name: databases.default)
     for module in ("dead_letters", "failure_actions", "consumers"):
         monkeypatch.setattr(f"consumer.dashboard.{module}.QUERY_TIMEOUT_SECONDS", 0.2)
-    waiting = "SELECT count(*) FROM pg_stat_activity WHERE datname = current_database() AND wait_event_type = 'Lock'"
     with psycopg.connect(database_url) as migration:
         migration.execute("LOCK dead_letters, message_failures")
         assert "did not respond" in browser.get(path).text
-        eventually(lambda: dead_letters.execute(waiting).fetchone() == (0,))
+        eventually(lambda: dead_letters.execute(WAITING).fetchone() == (0,))
+
+
+@pytest.mark.long
+def test_status_that_times_out_leaves_no_query_on_the_server(dead_letters, database_url, redis_url, monkeypatch):
+    monkeypatch.setattr("outbox.diagnostics.rates.RESPONSE_TIMEOUT_SECONDS", 0.5)
+    browser = log_in(client(database_url, redis_url, sources=None))
+    with psycopg.connect(database_url) as migration:
+        migration.execute("LOCK outbox")
+        assert "did not respond" in browser.get("/topics").text
+        eventually(lambda: dead_letters.execute(WAITING).fetchone() == (0,))
 
 
 @pytest.mark.long

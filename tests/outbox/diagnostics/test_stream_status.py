@@ -219,7 +219,7 @@ def test_status_timeout_applies_per_request(harness: RelayHarness, monkeypatch: 
     steps, look = list[str](), StreamTransport.look
 
     @contextmanager
-    def response_timeout(*_: object) -> Iterator[None]:
+    def response_timeout(*_: object, **_options: object) -> Iterator[None]:
         steps.append("start")
         yield
         steps.append("stop")
