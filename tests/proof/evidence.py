@@ -18,6 +18,18 @@ from tests.support.paths import ROOT
 RESULTS = ROOT / "docs/explanation/evidence.json"
 #: What the wheel is built from, apart from its README and license.
 SOURCE = ("outbox", "consumer", "migrations", "pytest_outbox.py", "pyproject.toml")
+#: The dashboard and the test kit, which are on no event's path. CI tests them.
+_UNCOVERED = ("consumer/dashboard", "consumer/testing", "outbox/embedded", "outbox/testing", "pytest_outbox.py")
+_COVERED = (*SOURCE, *(f":(exclude){path}" for path in _UNCOVERED))
+#: The modules with the commands' text. They execute no SQL or Lua of their own, so their phrases are only for people.
+_COMMANDS = (
+    "consumer/cli/",
+    "consumer/operations/",
+    "outbox/cli/",
+    "outbox/diagnostics/judge/",
+    "outbox/doctor/",
+    "outbox/operations/",
+)
 
 
 def _git(root: Path, *arguments: str) -> str:
@@ -26,15 +38,15 @@ def _git(root: Path, *arguments: str) -> str:
 
 
 def changed_source(commit: str, root: Path = ROOT) -> list[str]:
-    """Return the source files that differ from the commit's, whether or not their changes are committed.
+    """Return the covered source files that differ from the commit's, whether or not their changes are committed.
 
-    A file that differs only in its comments and docstrings is omitted.
+    A file that differs only in its comments, its docstrings or a command's text is omitted.
 
     Raises:
         CalledProcessError: The repository does not have the commit.
     """
-    changed = _git(root, "ls-files", "--others", "--exclude-standard", "--", *SOURCE).splitlines()
-    for line in _git(root, "diff", "--name-status", "--no-renames", commit, "--", *SOURCE).splitlines():
+    changed = _git(root, "ls-files", "--others", "--exclude-standard", "--", *_COVERED).splitlines()
+    for line in _git(root, "diff", "--name-status", "--no-renames", commit, "--", *_COVERED).splitlines():
         status, name = line.split("\t")
         if status != "M" or not _has_same_code(root, commit, name):
             changed.append(name)
@@ -46,19 +58,41 @@ def _has_same_code(root: Path, commit: str, name: str) -> bool:
     parse = _CODE_OF.get(path.suffix)
     if parse is None:
         return False
+    if parse is _python_code and name.startswith(_COMMANDS):
+        parse = _command_code
     try:
         return parse(_git(root, "show", f"{commit}:{name}")) == parse(path.read_text())
     except (SyntaxError, tomllib.TOMLDecodeError):
         return False
 
 
-def _python_code(text: str) -> str:
-    tree = ast.parse(text)
+def _python_code(source: str | ast.AST) -> str:
+    tree = ast.parse(source)
     for node in ast.walk(tree):
         is_definition = isinstance(node, ast.Module | ast.ClassDef | ast.FunctionDef | ast.AsyncFunctionDef)
         if is_definition and ast.get_docstring(node) is not None:
             del node.body[0]
     return ast.dump(tree)
+
+
+def _command_code(text: str) -> str:
+    return _python_code(_WithoutPhrases().visit(ast.parse(text)))
+
+
+class _WithoutPhrases(ast.NodeTransformer):
+    """Removes the text of each string that has a space. Names, options and the expressions of f-strings remain."""
+
+    def visit_Constant(self, node: ast.Constant) -> ast.Constant:
+        return ast.Constant("") if _is_phrase(node) else node
+
+    def visit_JoinedStr(self, node: ast.JoinedStr) -> ast.AST:
+        if any(map(_is_phrase, node.values)):
+            node.values = [part for part in node.values if isinstance(part, ast.FormattedValue)]
+        return self.generic_visit(node)
+
+
+def _is_phrase(node: ast.expr) -> bool:
+    return isinstance(node, ast.Constant) and isinstance(node.value, str) and " " in node.value
 
 
 def _without_comment_lines(text: str) -> list[str]:

@@ -58,6 +58,7 @@ class A:
         """Method."""
         return "a"  # b
 '''
+COMMAND = 'add("--force", help="Skip the check."); print(f"{count} were done"); sys.exit(1)\n'
 EDITS = [
     ("outbox/relay.py", PYTHON, "Module.", "Another\nmodule.", False),
     ("outbox/relay.py", PYTHON, '    """Class."""\n', "", False),
@@ -73,11 +74,21 @@ EDITS = [
     ("pyproject.toml", 'version = "1"  # a\n', "# a", "# b", False),
     ("pyproject.toml", 'version = "1"  # a\n', '"1"', '"2"', True),
     ("outbox/page.html", "-- a\n", "a", "b", True),
+    ("consumer/dashboard/app.py", "a = 1\n", "1", "2", False),
+    ("consumer/testing/eager.py", "a = 1\n", "1", "2", False),
+    ("pytest_outbox.py", "a = 1\n", "1", "2", False),
+    ("outbox/cli/trace.py", COMMAND, "Skip the check.", "Do not check.", False),
+    ("outbox/cli/trace.py", COMMAND, "{count} were done", "Finished {count} of them", False),
+    ("outbox/cli/trace.py", COMMAND, "{count}", "{discard()}", True),
+    ("outbox/cli/trace.py", COMMAND, "--force", "--yes", True),
+    ("outbox/cli/trace.py", COMMAND, "exit(1)", "exit(0)", True),
+    ("outbox/store/events.py", 'execute("DELETE FROM a")\n', "FROM a", "FROM b", True),
 ]
 
 
 @pytest.mark.parametrize(("file", "text", "old", "new", "is_outdated"), EDITS)
-def test_only_comments_and_docstrings_may_change_after_the_proofs(root, file, text, old, new, is_outdated):
+def test_only_a_change_of_covered_code_outdates_the_proofs(root, file, text, old, new, is_outdated):
+    (root / file).parent.mkdir(parents=True, exist_ok=True)
     (root / file).write_text(text)
     commit_all(root)
     results = passing_results(root)
