@@ -84,7 +84,7 @@ function selectedElement() {
 // Any change can do that, through a column's width or a wrapped line, so the browser lays out a patched copy.
 export function wouldDisturb(root, fresh) {
   const isAiming = performance.now() - pointerMovedAt < AIMING_MS;
-  const targets = [...root.querySelectorAll(isAiming ? CONTROLS : `${CONTROLS}:hover`)];
+  const targets = [...root.querySelectorAll(isAiming ? CONTROLS : `${CONTROLS}:hover`)].filter(hasPosition);
   const focused = root.querySelector(`${CONTROLS}:focus-visible`);
   const selected = selectedElement();
   if (!targets.length && !focused && !selected) return false;
@@ -111,6 +111,11 @@ function pairElements(original, copy) {
   const copies = copy.querySelectorAll("*");
   const pairs = [...original.querySelectorAll("*")].map((element, index) => [element, copies[index]]);
   return new Map([[original, copy], ...pairs]);
+}
+
+// A hidden field reports the viewport's corner as its position, so it would seem to move in every copy.
+function hasPosition(element) {
+  return element.getClientRects().length > 0;
 }
 
 // Positions are relative to `root`, in whole pixels.

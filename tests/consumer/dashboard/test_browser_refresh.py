@@ -203,6 +203,17 @@ def test_no_control_moves_while_the_pointer_is_on_its_way(browser, rows, mailer)
         expect(page.locator("main")).to_contain_text("early")
 
 
+def test_change_that_moves_no_control_is_shown_while_the_pointer_moves(browser, rows, mailer):
+    """The page's forms have hidden fields, which have no position."""
+    add_blocked_key(rows, mailer, "middle")
+    with operator(browser, mailer, WALLET) as page:
+        rows.db.execute("UPDATE message_failures SET last_failed_at = '2020-02-02 12:00Z'")
+        page.clock.run_for(POLL_INTERVAL_MS - 100)
+        page.mouse.move(5, 5)
+        refresh(page, after_ms=100)
+        expect(page.locator("#errors")).to_contain_text("2020-02-02")
+
+
 def test_rows_change_places_around_the_focus_and_the_selection(browser, rows, mailer):
     for name in "aaaabbbcc":  # the largest group is first
         add_error(rows, mailer, name)
