@@ -10,9 +10,10 @@ or diagnostics of their own. Requires the `dashboard` extra.
 - `security`: request checks and security headers.
 - `payloads`: withholds payloads from the users who are denied them.
 - `status`, `events`, `consumers`, `dead_letters`, `jobs`: the pages.
-- `actions`: the rule that binds every action to what its page showed.
+- `actions`: the rules for every action and every refresh, which a list's template must follow.
 - `failure_actions`: the actions on dead letters and waiting events.
 - `search`: their filters.
+- `refused_runs`: the reason that a schedule's **Run now** has added no run.
 - `idle`: the reason that a consumer runs nothing.
 - `errors`: error pages.
 - `sources`, `cache`: status queries, their cached results and their history.

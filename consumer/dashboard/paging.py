@@ -4,6 +4,9 @@ Each list is sorted by a unique key, and the link to the next page carries the l
 holds the items whose keys follow that cursor, so it depends neither on that item nor on any earlier one.
 
 Where the key includes a count or a duration, an item whose value changes can move to another page. No other item does.
+
+To page a list that is read whole, add its key to `_KEYS`, and apply the template filter ``page``, which is `list_page`.
+To page a query, pass `cursor` to it and its rows to `query_page`. The macro ``pager`` shows the links of either.
 """
 
 from __future__ import annotations
