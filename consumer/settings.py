@@ -5,12 +5,11 @@ from __future__ import annotations
 import os
 from typing import Annotated, Any, ClassVar, Literal
 
-from pydantic import Field, model_validator
+from pydantic import Field
 from pydantic_settings import SettingsConfigDict
 
 from outbox.errors import SettingsError
 from outbox.settings import SchemaName, Settings
-from outbox.settings.spelling import SUCCESSORS
 from outbox.settings.values import clean
 
 #: A fifth of PostgreSQL's default max_connections.
@@ -107,19 +106,11 @@ class ConsumerSettings(Settings):
         """The number of transactional handlers that a worker runs at once."""
         return min(self.concurrency, self.max_connections or _MAX_CONNECTIONS)
 
-    @model_validator(mode="before")
-    @classmethod
-    def _reject_removed_setting(cls, values: dict[str, Any]) -> dict[str, Any]:
-        """An unknown variable is only a warning, after which a worker would run with the default."""
-        variables = {name.upper() for name, value in os.environ.items() if clean(value)}
-        arguments = {cls.prefix + name.upper() for name in values}
-        for removed, successor in SUCCESSORS.items():
-            if removed in variables | arguments:
-                raise SettingsError(f"{removed} has been removed: use {successor} instead")
-        return values
-
     def model_post_init(self, context: Any) -> None:
         super().model_post_init(context)
+        # An unknown variable is only a warning, after which a worker would run with the default.
+        if any(name.upper() == "CONSUMER_THREADS" and clean(value) for name, value in os.environ.items()):
+            raise SettingsError("CONSUMER_THREADS has been removed: use CONSUMER_CONCURRENCY instead")
         if self.check_seconds > self.claim_seconds and "check_seconds" in self.model_fields_set:
             raise SettingsError("CONSUMER_CHECK_SECONDS must not be longer than CONSUMER_CLAIM_SECONDS")
         for name in ("no_handler_seconds", "gap_seconds"):

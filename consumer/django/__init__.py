@@ -24,6 +24,4 @@ else:
             from consumer.django.backend import TaskBackend
 
             return TaskBackend
-        if name == "orm_on":
-            raise ImportError('orm_on was removed: pass the alias instead, as in Consumer(…, database="default")')
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}")

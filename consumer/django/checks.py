@@ -15,7 +15,7 @@ def check_setting(**_: Any) -> list[CheckMessage]:
     """Check the keys of the ``OUTBOX`` setting. The commands validate the values."""
     from consumer.settings import ConsumerSettings
     from outbox.settings import RelaySettings
-    from outbox.settings.spelling import SUCCESSORS, known_variables, nearest_variable
+    from outbox.settings.spelling import known_variables, nearest_variable
 
     if not isinstance(configuration.setting(), dict):
         return [Error("The OUTBOX setting must be a dictionary.", id="outbox_consumer.E001")]
@@ -25,7 +25,6 @@ def check_setting(**_: Any) -> list[CheckMessage]:
     known = known_variables(RelaySettings, ConsumerSettings) | {"DATABASE", "DATABASE_URL_FILE", "REDIS_URL_FILE"}
     for name in sorted(configuration.setting().keys() - known):
         nearest = nearest_variable(f"OUTBOX_{name.upper().removeprefix('OUTBOX_')}", RelaySettings, ConsumerSettings)
-        nearest = SUCCESSORS.get(name, nearest)
         hint = f"Did you mean {nearest!r}?" if nearest else "Use the names of the environment variables."
         errors.append(Error(f"The OUTBOX setting has an unknown key, {name!r}.", hint, id="outbox_consumer.E003"))
     return errors

@@ -1,4 +1,4 @@
-"""Name the replacement when an application uses a method or an option that Celery has, or 0.8.0 had.
+"""Name the replacement when an application uses a method or an option that Celery has.
 
 The error keeps Python's class.
 """
@@ -39,7 +39,6 @@ _OPTIONS: Final = CALL_OPTIONS | {
     "soft_time_limit": "timeout_seconds=… in the decorator",
     "name": "type=…",
     "bind": "consumer.current_job() in the function",
-    "session_factory": "database=…, and transaction=False on each task or job that must have no transaction",
 }
 
 

@@ -44,16 +44,7 @@ def import_or_report(name: str) -> ModuleType:
     except Exception as error:
         trimmed = error.with_traceback(_user_frames(error.__traceback__))
         print_exception(trimmed)
-        message = f"cannot import {name!r}: {type(error).__name__}: {error}"
-        if _is_missing_library_name(error):
-            message += '. After an upgrade, see "Deployments and upgrades > Upgrade the package" in the manual'
-        raise SettingsError(message) from None
-
-
-def _is_missing_library_name(error: Exception) -> bool:
-    if not isinstance(error, ImportError) or error.name is None:
-        return False
-    return error.name.partition(".")[0] in ("outbox", "consumer")
+        raise SettingsError(f"cannot import {name!r}: {type(error).__name__}: {error}") from None
 
 
 def _user_frames(frames: TracebackType | None) -> TracebackType | None:

@@ -1,4 +1,4 @@
-"""The top-level group, which corrects ``--help`` and explains a command of the other program or a removed option."""
+"""The top-level group, which corrects ``--help`` and explains a command of the other program."""
 
 from __future__ import annotations
 
@@ -10,11 +10,6 @@ from typer.core import TyperGroup
 COMMANDS: Final = {
     "outbox": "acl asyncapi dashboard dev drop-group new-epoch queues record-rows relay replay retire top trace",
     "consumer": "adopt clone dead forget gaps give-up jobs pause reconcile resume resync retry run waiting",
-}
-#: The remedy for each removed option of a command. Typer would suggest an unrelated option with a similar spelling.
-REMOVED_OPTIONS: Final = {
-    ("run", "--threads"): "use --concurrency instead",
-    ("reconcile", "--grace"): "omit it. To detect a backlog, run: outbox status --check",
 }
 
 
@@ -30,10 +25,6 @@ class Program(TyperGroup):
         for program, commands in COMMANDS.items():
             if name in commands.split() and name not in self.commands and not ctx.resilient_parsing:
                 ctx.fail(f"{name!r} is a command of {program}. Run: {program} {name}")
-        for argument in args[1:]:
-            option = argument.partition("=")[0]
-            if (name, option) in REMOVED_OPTIONS and not ctx.resilient_parsing:
-                ctx.fail(f"{option} has been removed: {REMOVED_OPTIONS[name, option]}")
         return super().resolve_command(ctx, args)
 
 

@@ -8,8 +8,6 @@ from difflib import get_close_matches
 
 from outbox.settings.models import DashboardSettings, Settings
 
-#: The successor of each removed variable.
-SUCCESSORS = {"CONSUMER_THREADS": "CONSUMER_CONCURRENCY"}
 #: Variables that commands or tests read directly.
 _READ_DIRECTLY = frozenset(
     {
@@ -53,9 +51,7 @@ def _documented(*read: type[Settings]) -> set[str]:
 
 
 def nearest_variable(name: str, *read: type[Settings]) -> str | None:
-    """Return the variable that `name` most likely misspells or that has replaced it, if any."""
-    if name in SUCCESSORS:
-        return SUCCESSORS[name]
+    """Return the variable that `name` most likely misspells, if any."""
     documented, rest = sorted(_documented(*read)), name.partition("_")[2]
     by_rest = {each.partition("_")[2]: each for each in documented}
     if rest in by_rest:  # wrong prefix

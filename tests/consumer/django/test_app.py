@@ -179,7 +179,7 @@ def test_migrate_leaves_no_timeout_in_an_enclosing_transaction(project):
     ("setting", "message"),
     [
         ("OUTBOX['CONCURRENCY'] = 4", "Did you mean 'CONSUMER_CONCURRENCY'?"),
-        ("OUTBOX['CONSUMER_THREADS'] = 4", "Did you mean 'CONSUMER_CONCURRENCY'?"),
+        ("OUTBOX['CONSUMER_THREADS'] = 4", "unknown key, 'CONSUMER_THREADS'"),
         ("OUTBOX['DATABASE'] = 'other'", "'other', which is not in DATABASES"),
         ("TASKS['default']['OPTIONS']['RETRY'] = {'attempts': 0}", "attempts must be 1 to 10,000"),
         ("TASKS['default']['OPTIONS']['retries'] = 1", "not retries"),
