@@ -50,7 +50,7 @@ class ReplacedCall:
     has_scope: bool
 
     def applies_to(self, fields: Mapping[bytes, bytes]) -> bool:
-        """Return whether the job with these fields is merged. It is not if release 0.8.0 omitted its scope."""
+        """Return whether the job with these fields is merged. It is not if the call was stored without its scope."""
         listed = fields.get(CONTEXT_HEADER.encode(), b"").decode(errors="replace")
         return self.has_scope == names_scope(listed)
 

@@ -58,7 +58,7 @@ class Phase(enum.Enum):
 
 
 class Resync(msgspec.Struct, frozen=True):
-    """A resync's purpose and position. It is stored as JSON, which a worker of 0.8.0 also reads.
+    """A resync's purpose and position. It is stored as JSON, which the previous release also reads.
 
     Attributes:
         runner: Identifies the one process that advances it.
@@ -66,8 +66,8 @@ class Resync(msgspec.Struct, frozen=True):
         key: The `listing_key` under which it marks rows as listed.
         is_fill: The copy lacks rows or a column until it finishes.
         may_delete: A person has asked for it; see `permits`.
-        follows_migration: See `may_follow_migration`. It is apart from `may_delete`, so that a worker of 0.8.0, which
-            would not notice a failover of the source, deletes nothing for it.
+        follows_migration: See `may_follow_migration`. Unlike `may_delete`, it lapses if the source may have been
+            restored.
         pure_table: The OID of the table, if a resync has ever left it without other rows than the source's.
         identity: The `SnapshotPage.identity` of the copy's source, once it is known.
         rollout, crash_mark: At its start. See `Rollout` and `State`.

@@ -41,7 +41,7 @@ def fit_of(copy: KeptCopy, layout: Layout, source: Recording | None, stored: Sta
             "needs a default in the database (db_default in Django), or must allow NULL"
         )
     former = used_fields(stored) - set(fields)
-    if stored and stored.outcome:  # a worker of 0.8.0 may have stored the fit
+    if stored and stored.outcome:  # a stored fit may lack `former`
         former |= {field for field in stored.outcome.source.fields if field in layout.copied} - set(fields)
     frozen = [_as_listed(field, column) for field, column in layout.copied.items() if field in former]
     return Fit(layout.name, copy.type, source, fields, list(absent), mismatch, sorted(former), frozen)
@@ -79,7 +79,7 @@ def check_key(layout: Layout, source: Recording | None) -> None:
 def listing_key(layout: Layout) -> str:
     """Return `Resync.key`.
 
-    The prefix says that the listed keys are in `ListedKeys`. A worker of 0.8.0 stores the same text.
+    The prefix says that the listed keys are in `ListedKeys`. Workers of 0.9.0 store and compare the same text.
     """
     return f"listed {layout.key_identity}"
 

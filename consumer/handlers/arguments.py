@@ -2,8 +2,7 @@
 
 An argument is plain JSON if its annotation restores it from that. Any other is written with `tags`, and listed in the
 member ``$tagged``. No parameter can have this name, so plain data is never read as a tag, and a worker that does not
-know tags dead-letters the job. The entries of `time_zones` are listed there too, because that is the only place where
-a worker of 0.8.0 ignores what it does not know.
+know tags dead-letters the job. The entries of `time_zones` are listed there too.
 
 Pydantic's constraints on a parameter are checked at the call only, so a job that was accepted stays readable.
 """

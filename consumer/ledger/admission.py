@@ -18,7 +18,7 @@ Invariants:
 * A key's oldest failure keeps its ``message_failures`` row after its job has become stale, so that monitoring sees the
   failure's age. The row is leased like a retry, and deleted once a call of the key has succeeded or none is left.
 * A row's key includes its call's scope, and the job's header does not. A job whose row has another key runs alone. That
-  is the case for a call with a scope if either its producer or its worker is of release 0.8.0.
+  is the case for a call with a scope whose row was stored without it.
 * Producers only insert, and their rows never conflict, so they wait for nobody. Workers take turns per key.
 """
 

@@ -5,7 +5,7 @@ Invariants:
 * A stream has at most one gap per consumer and state: ``pending`` is being backfilled, ``skipped`` predates the
   consumer's first start, and ``expired`` is beyond the outbox's retention.
 * A skipped gap has the cause ``unverified`` while it guards the consumer's start, and otherwise ``late``. Workers of
-  0.8.0 accept no further cause, and ignore that of a skipped gap.
+  0.9.0 recognize the guard only by that value.
 * Every change of a gap's range replaces `request` and is conditional on its old value. A reply from the relay therefore
   takes effect at most once, and never on a gap that was reopened since.
 * A stream's position (``consumer_positions``) is not past its pending gap. If a failover undoes a page of the backfill

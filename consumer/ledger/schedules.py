@@ -4,13 +4,12 @@ Invariants:
 
 * A tick becomes a job only if it is after ``checked_until`` or in a ``skipped`` period, and the statement that inserts
   the job also marks the tick as passed. ``checked_until`` never moves back. A tick therefore becomes a job at most
-  once, whatever the clock does, and even after its ledger row has expired. A worker that ignores ``skipped`` only waits
-  longer.
+  once, whatever the clock does, and even after its ledger row has expired.
 * A statement inserts at most one job, and only after the previous one has finished, so runs do not overlap.
 * Each worker applies its own definition to the time since ``checked_until``. While two definitions are deployed, the
   ticks that they share all run, and the others may.
-* A worker that lacks a schedule only empties its ``definition``, which hides it from the list. A worker of any version
-  that has the schedule restores it, and continues from ``checked_until``.
+* A worker that lacks a schedule only empties its ``definition``, which hides it from the list. A worker that has the
+  schedule restores it, and continues from ``checked_until``.
 """
 
 # ruff: noqa: S608 - only constant SQL fragments are interpolated; values are parameters
@@ -33,7 +32,7 @@ from outbox.envelope import RUN_AT, rfc3339
 #: The ``reason`` in message_failures of a tick's job that has not failed.
 SCHEDULED = "scheduled"
 #: Whether a row of message_failures is a run whose due time was set at a time that is now in the future. A due
-#: time well before ``due_set_at`` was set afterwards, by a worker of 0.8.0.
+#: time well before ``due_set_at`` was stored later without updating that column, and needs no correction.
 _IS_RUN_AHEAD = f"{IS_RUN} AND due_set_at > clock_timestamp() AND next_attempt_at > due_set_at - interval '1 second'"
 
 #: Inserts the jobs from `_job_values` if the preceding query, ``advanced``, returns a row.

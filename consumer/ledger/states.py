@@ -1,7 +1,7 @@
 """The digest by which `Order.LATEST` tells a change from a state that was sent again.
 
-It covers the ID of the event that the row of ``entity_versions`` names. A worker of 0.8.0 replaces that ID and leaves
-the digest, which then matches no event.
+It covers the ID of the event that the row of ``entity_versions`` names. A stored row may have the digest of an earlier
+event, which then matches none.
 
 Its low bits describe the event's scope, and are zero for an empty one. They count only in a row that lacks a
 ``tenant_digest``, where nothing else tells two tenants apart. A worker of 0.9.0 reads them in every row.

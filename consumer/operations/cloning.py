@@ -225,7 +225,6 @@ class Clone:
         channel = self._transport.backfills
         positions = self._positions()
         waiting = [stream for stream in streams if positions.get(stream) or self._transport.inspect(stream).marker]
-        # A relay of 0.8.0 ignores `clone_of`, and declares the group when it next inspects the stream.
         request = BackfillRequest(id=uuid.uuid4(), mode="count", through=0, clone_of=clone_of)
         deadline = clock.monotonic() + _RELAY_SECONDS
         while waiting:

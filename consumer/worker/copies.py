@@ -123,7 +123,7 @@ class CopyKeeper:
                 fit = fit_of(copy, layout, source, state)
             except SettingsError as error:
                 fit = Fit(name, copy.type, source, mismatch=str(error), former=sorted(used_fields(state)))
-            if state is None or state.fit != fit or not state.begun_seconds:  # 0.8.0 sets that only with a resync
+            if state is None or state.fit != fit or not state.begun_seconds:  # a stored row may lack begun_at
                 self._query(self._copies.store_fit, copy.topic, outbox, fit)
                 self._log_fit(fit)
                 state = self._query(self._copies.state, copy.topic, outbox, fit)

@@ -12,7 +12,7 @@ from outbox.store import Connection, read_only_transaction
 
 
 def check_roles(connection: Connection, branch: Branch, roles: Mapping[str, Role]) -> Iterator[Finding]:
-    """Check for what the script of 0.8.0 has left. Only ``--prefix`` can have chosen another prefix."""
+    """Check for roles that reach beyond this database. Only ``--prefix`` can have chosen another prefix."""
     with read_only_transaction(connection):
         shared = shared_roles(connection, [f"{DEFAULT_PREFIX}_{name}" for name in roles])
         readers = statement_readers(connection)

@@ -1,7 +1,7 @@
 """Confine the generated roles to one database, although roles belong to the server.
 
 A role reaches further through privileges in another database, and through ``pg_read_all_stats``, which shows the
-statements of every session. The scripts of 0.8.0 and earlier gave both.
+statements of every session. Roles that already exist may have both.
 """
 
 from __future__ import annotations

@@ -9,7 +9,7 @@ from msgspec import Meta
 
 #: Why a resync runs: the copy is new or has gained a column; `consumer resync`; `outbox record-rows`; the source's
 #: database was restored, failed over or migrated; or the previous resync could not store a row, or a dead letter was
-#: discarded. Versions up to 0.8.0 cannot decode a state or report with any other value.
+#: discarded. Processes of 0.9.0 cannot decode a state or report with any other value.
 Cause = Literal["fill", "command", "record-rows", "restore", "retry"]
 
 

@@ -78,7 +78,7 @@ class FailureSummary:
         keys: For `LOST_APPLIED`, the first `SUMMARY_KEYS` of the events' keys.
         types: For a queue, the first `SUMMARY_KEYS` of the jobs' types, which name their tasks.
         overdue_seconds: Time since the earliest next attempt became due. It is negative before that. None if no
-            attempt is planned, or the report is from version 0.8.0 or earlier.
+            attempt is planned, or the stored report lacks it.
     """
 
     stream: str
@@ -110,8 +110,8 @@ class ReuseSummary:
     Attributes:
         count: At most `SUMMARY_ROWS` per consumer.
         keys: The first `SUMMARY_KEYS` of them.
-        is_outdated: Each key's last recorded event has a lower version than the one that set its state. False if a
-            worker of 0.8.0 found the reuse or applied the version, so the producer may have sent the same state again.
+        is_outdated: Each key's last recorded event has a lower version than the one that set its state. False if the
+            row was stored without ``reused_version`` or a digest, so the producer may have sent the same state again.
     """
 
     topic: str

@@ -70,7 +70,7 @@ _DECLARE_COMPLETE: Final = f"{_RUN_ID}return redis.call('HSET', KEYS[1], '@worke
 class RunningCall:
     """A handler call that has run for `seconds`. The topic, type and ID are those of the first of its `events`.
 
-    `timeout_seconds` is None if the handler has no timeout, or if the worker's release does not report it.
+    `timeout_seconds` is None if the handler has no timeout.
     """
 
     topic: str

@@ -19,10 +19,10 @@ _START_REMEDY: Final = (
     'Set Consumer(start="earliest") to receive them, or start="latest" to skip them. If its handlers ran under another '
     "consumer's name, that would repeat or lose events: run `consumer clone` with a name that has never started instead"
 )
-#: Both have the cause ``restored``, because workers of 0.8.0 accept no further cause.
+#: Both have the cause ``restored``, because workers of 0.9.0 fail on a pending gap with an unknown cause.
 _RESTORED = "its database was restored or its group was dropped"
 _CHECK_PROCESSES = (
-    "Check that the consumer and an up-to-date relay are running and not paused, and that both have the permissions "
+    "Check that the consumer and the relay are running and not paused, and that both have the permissions "
     "that `outbox acl` prints"
 )
 

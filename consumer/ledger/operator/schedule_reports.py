@@ -19,8 +19,8 @@ from outbox.transport.reports import BlockingRun, ScheduleSummary
 _GRACE_SECONDS = 60
 #: The runs of the schedule ``s``.
 _OF_SCHEDULE = f'consumer COLLATE "C" = s.consumer AND type = s.type AND {IS_RUN}'
-#: The run of the schedule ``s`` whose turn it is. A run that a worker of 0.8.0 started has no ``started_at``, and
-#: neither has a table that is not migrated yet.
+#: The run of the schedule ``s`` whose turn it is. A stored run may have started without a ``started_at``, and a
+#: table that is not migrated yet lacks the column.
 _CURRENT_RUN = f"""
     SELECT id, event_id, next_attempt_at,
            coalesce((to_jsonb(f) ->> 'started_at')::timestamptz, first_failed_at) AS started_at,

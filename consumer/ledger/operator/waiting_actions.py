@@ -103,7 +103,7 @@ class WaitingActions(ConsumerQueries):
         return range(applied + 1, version)
 
     def may_have_callback(self, connection: Connection) -> bool:
-        """Whether the consumer has an `on_dead` callback, or runs a release that does not record this."""
+        """Whether the consumer has an `on_dead` callback, or its row does not say."""
         statement = """
             SELECT has_on_dead IS NOT false FROM {consumer_retention} WHERE consumer = %s ORDER BY seen_at DESC LIMIT 1
         """

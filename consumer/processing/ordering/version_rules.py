@@ -343,7 +343,7 @@ def _is_late(item: Item, current: StoredVersion) -> bool:
 
 
 def _repeats(item: Item, current: StoredVersion, stored: Mapping[Entity, StoredVersion | None]) -> bool:
-    """Whether an item sends the applied state again. Without a digest, which 0.8.0 omits, type and version decide."""
+    """Whether an item sends the applied state again. Without a stored digest, type and version decide."""
     if current.state_digest is not None:
         return _has_state(item, current)
     of_type = stored[item.version_scopes[-1]]

@@ -141,7 +141,7 @@ def _unfinished_repairs(copy: CopySummary, consumer: ConsumerStatus, subject: st
         yield report(
             "copy-unsynced",
             f"{subject} lacks the change of a dead letter that was discarded",
-            "A worker begins a resync within a minute, if it is newer than 0.8.0 and may read failure_history. "
+            "A worker begins a resync within a minute, if it may read failure_history. "
             "Otherwise run `consumer resync MODULE:NAME`." + database_note(consumer),
         )
 

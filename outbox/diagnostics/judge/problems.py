@@ -248,13 +248,12 @@ def _delayed_events(found: Overview, thresholds: Thresholds) -> Iterator[Finding
 
 
 def _overdue_remedy(found: Overview) -> str:
-    upgrade = "A relay of version 0.8.0 never publishes delayed events, so upgrade any such relay."
     if lacks := found.facts.outbox.relay_lacks:
         causes = "; ".join(f"{login} lacks {', '.join(missing)}" for login, missing in lacks.items())
-        return f"The relay's login {causes}. Grant that, or reapply the output of `outbox roles`. {upgrade}"
+        return f"The relay's login {causes}. Grant that, or reapply the output of `outbox roles`."
     if found.status.relays is None:
-        return f"Check that a relay is running, read its log, and run `outbox doctor` with its role. {upgrade}"
-    return f"{upgrade} Otherwise look for delayed_events_refused in its log, unless the number is falling."
+        return "Check that a relay is running, read its log, and run `outbox doctor` with its role."
+    return "Unless the number is falling, look for delayed_events_refused in the relay's log."
 
 
 def _backlogs(found: Overview, thresholds: Thresholds) -> Iterator[Finding]:

@@ -328,8 +328,7 @@ def _delayed_step(found: Trace, delayed: DelayedCopy) -> TraceStep:
         return TraceStep(None, "relay", text, "wrong", _START_RELAY)
     if state == "open":
         return TraceStep(None, "relay", text, state, "the relay should publish the event shortly")
-    do = "check `outbox status` and the relay's log; a relay of 0.8.0 or earlier does not publish delayed events"
-    return TraceStep(None, "relay", text, state, do)
+    return TraceStep(None, "relay", text, state, "check `outbox status` and the relay's log")
 
 
 def _unsealed_step(found: Trace, event: OutboxRow) -> TraceStep:

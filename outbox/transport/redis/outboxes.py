@@ -65,7 +65,7 @@ class Recording(msgspec.Struct, frozen=True):
         identity: See `SnapshotPage`.
         changed: Increases after each migration that may have changed rows without events.
         is_stale: Such a migration is known to concern rows, unlike mere upkeep or a restore. It stays true until every
-            kept copy has been compared. A relay of 0.8.0 omits it.
+            kept copy has been compared.
         unrecorded: The `changed` of the last change during which rows could be written without events, because a
             trigger was disabled, the recording was stopped, or the table was recreated. Any restore of the table does
             one of these.

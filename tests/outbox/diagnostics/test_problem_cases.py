@@ -668,7 +668,7 @@ def test_causes_come_first_and_a_warning_can_rank_below_its_error():
 #: The facts, and words of their first problem or its remedy.
 WORDING = {
     "overdue without a relay": (producer(outbox=delayed(61, relays=0)), "no relay is connected: 2 delayed events"),
-    "overdue with a relay": (producer(outbox=delayed(61)), "version 0.8.0"),
+    "overdue with a relay": (producer(outbox=delayed(61)), "delayed_events_refused"),
     "overdue behind a pooler": (producer(outbox=delayed(61, relays=None)), "Check that a relay is running"),
     "running with failures": (reporting(failures=failing(TOPIC)), "is failing with TimeoutError: 50 events"),
     "stopped with failures": (producer(workers=0, consumer={"failures": failing(TOPIC)}), "was failing with"),
