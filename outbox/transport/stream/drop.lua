@@ -10,7 +10,6 @@ local destroyed = redis.call('EXISTS', KEYS[1]) == 1 and redis.call('XGROUP', 'D
 if destroyed == 1 or redis.call('EXISTS', KEYS[2]) == 1 then
   local now = redis.call('TIME')
   local milliseconds = string.format('%d', now[1] * 1000 + math.floor(now[2] / 1000))
-  -- A worker that does not know `dropped` compares its ledger with the outbox, because `verified` has changed.
-  redis.pcall('HSET', KEYS[2], 'dropped', milliseconds, 'changed', milliseconds, 'verified', '')
+  redis.pcall('HSET', KEYS[2], 'dropped', milliseconds, 'changed', milliseconds)
 end
 return destroyed
