@@ -1,10 +1,11 @@
--- The functions that exist only for earlier releases. This file continues schema.sql, whose header applies here.
+-- The functions that the migrations keep for the recordings of earlier releases. This file continues schema.sql, whose
+-- header applies here.
 
 
 -- Version 0.8.0 -------------------------------------------------------------------------------------------------------
 
--- Its status calls this, and reports a definition that lacks casts. That member listed the columns whose values were
--- recorded through their type's cast to json. outbox_0027 ensures that there are none.
+-- Every new definition passes through this. Its member casts listed the columns whose values were recorded through
+-- their type's cast to json. outbox_0027 ensures that there are none.
 CREATE FUNCTION _outbox_narrow_casts(p_table regclass, p_definition jsonb) RETURNS jsonb LANGUAGE sql STABLE AS $$
     SELECT jsonb_set(p_definition, '{casts}', '[]')
 $$;
@@ -31,13 +32,13 @@ CREATE FUNCTION _outbox_signature(p_table regclass, p_names text[]) RETURNS bigi
     SELECT NULL::bigint
 $$;
 
--- For the status.
+-- Unused.
 CREATE FUNCTION _outbox_staleness(p_known jsonb, p_shape jsonb, p_written oid, p_had_rows boolean)
 RETURNS text LANGUAGE sql AS $$
     SELECT min(reason) FROM "public"._outbox_differences(p_known, p_shape) AS reason
 $$;
 
--- For `outbox record-rows`.
+-- Unused.
 CREATE FUNCTION _outbox_observe(
     p_topic text, p_with_rows oid[] DEFAULT NULL, p_written oid DEFAULT NULL, p_had_rows boolean DEFAULT NULL,
     p_emptied oid[] DEFAULT '{}'

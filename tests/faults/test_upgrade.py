@@ -201,30 +201,6 @@ def test_upgrade_and_rollback_under_load(commit: str, deployment: Deployment, re
     assert deployment.logged_problems() == set()
 
 
-@pytest.mark.parametrize("commit", ["22e96207"], ids=["0.8.0"])
-def test_delayed_event_waits_for_a_relay_that_knows_it(commit, deployment, release):
-    harness = deployment.harness
-    deployment.migrate(release)
-    relay, worker = deployment.start(release, *SERVICE[:2], OUTBOX_TRIM_SECONDS="0.1")
-    deployment.migrate(ROOT)
-    [due] = harness.write(version=None, run_at=timedelta(0))
-    harness.write(version=None, run_at=timedelta(minutes=5))  # a job's copy would be released by now
-    harness.write(version=None, run_at=timedelta(0), topic="other")
-    ordinary = []
-    for _ in range(5):
-        ordinary.extend(harness.write())
-        eventually(lambda: set(harness.effects()) == set(ordinary), poll_seconds=0.1)
-    assert harness.one("SELECT count(*) FROM public.outbox_delayed") == 3
-
-    deployment.stop([relay])
-    deployment.start(ROOT, "outbox relay")
-    eventually(lambda: harness.effects() == dict.fromkeys([*ordinary, due], 1), poll_seconds=0.1)
-    eventually(lambda: harness.length("other") == 1, poll_seconds=0.1)
-    assert harness.one("SELECT count(*) FROM public.outbox_delayed") == 1
-    assert worker.poll() is None
-    assert deployment.logged_problems() == set()
-
-
 @pytest.mark.parametrize("commit", [PREVIOUS])
 def test_delayed_events_pass_through_an_upgrade_and_a_rollback(commit, deployment, release):
     harness = deployment.harness

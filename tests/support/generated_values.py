@@ -1,8 +1,4 @@
-"""Generate payload types and values from a seed, and report how each arrives.
-
-This module uses only what release 0.8.0 has, so that it can compare two checkouts. As a script, it prints one line of
-outcomes for each seed below its argument.
-"""
+"""Generate payload types and values from a seed, and report how each arrives."""
 
 from __future__ import annotations
 
@@ -10,7 +6,6 @@ import dataclasses
 import enum
 import functools
 import random
-import sys
 import uuid
 from collections.abc import Callable
 from datetime import UTC, date, datetime, time, timedelta
@@ -177,7 +172,7 @@ class Generator:
 def described(value: Any) -> Any:
     """Return a form that ``==`` compares by class, fields, instants and the fields that are set."""
     if isinstance(value, pydantic.BaseModel):
-        return type(value), described(dict(value)), value.model_fields_set if _COMPARES_SET_FIELDS else None
+        return type(value), described(dict(value)), value.model_fields_set
     if isinstance(value, msgspec.Struct):
         return type(value), described(msgspec.structs.asdict(value))
     if dataclasses.is_dataclass(value):
@@ -189,10 +184,6 @@ def described(value: Any) -> Any:
     if isinstance(value, set | frozenset):
         return {member: described(member) for member in value}, set
     return value.astimezone(UTC) if isinstance(value, datetime) else value
-
-
-#: A comparison with 0.8.0 leaves this out, so that more of its values count as equal.
-_COMPARES_SET_FIELDS = __name__ != "__main__"
 
 
 def through_event(kind: Any, value: Any) -> Any:
@@ -222,8 +213,3 @@ def _outcome(send: Callable[[], Any], value: Any) -> str:
         return "equal" if described(send()) == described(value) else "changed"
     except (InvalidEvent, SettingsError):
         return "refused"
-
-
-if __name__ == "__main__":
-    for number in range(int(sys.argv[1])):
-        print(number, *outcomes(number)[1])

@@ -187,7 +187,7 @@ def test_zone_survives_a_serializer_that_writes_a_number():
 
 
 def test_stored_format():
-    """A worker of 0.8.0 reads the values, and ignores the names in $tagged that are not members."""
+    """Queued jobs have this form, and workers of the previous release read it."""
     assert job_of(taking(list[Visit]), [Visit(MONDAY)] * 2).data == (
         b'{"value":[{"at":"2031-03-24T09:00:00+01:00","room":0},{"at":"2031-03-24T09:00:00+01:00","room":0}],'
         b'"$tagged":["value[].at=Europe/Berlin"]}'

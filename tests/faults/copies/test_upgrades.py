@@ -1,6 +1,5 @@
-"""Copies and resyncs continue after an upgrade from 0.7.0, and beside later releases, and lose no live row."""
+"""Copies and resyncs continue after an upgrade from 0.7.0 or 0.8.0, and beside the previous release."""
 
-import json
 import os
 import re
 import subprocess
@@ -126,16 +125,6 @@ def site(services, release, small_steps):
             process.kill()
 
 
-def run_released(release, services, *arguments):
-    settings = {
-        "DATABASE_URL": services.catalog.url,
-        "REDIS_URL": services.redis_url,
-        "OUTBOX_KEY_PREFIX": services.prefix,
-    }
-    command = [sys.executable, "-m", "outbox", *arguments]
-    return subprocess.run(command, cwd=release, env=os.environ | settings, capture_output=True, text=True, check=False)
-
-
 def test_filled_copy_needs_no_new_fill_and_learns_its_source(services, site):
     site.fill(relay=OLD, worker=OLD)
     site.follow()
@@ -189,8 +178,7 @@ def test_either_side_can_be_upgraded_first(services, site, relay, worker):
 
 
 @from_0_8_0
-@pytest.mark.parametrize(("relay", "worker"), [(OLD, NEW), (NEW, OLD)])
-def test_marked_values_pass_through_an_upgrade_and_a_rollback(services, site, relay, worker):
+def test_resync_repairs_a_json_null_that_was_stored_as_null(services, site):
     for database, table in (services.catalog, "products"), (services.store, "prices"):
         database.execute(f"ALTER TABLE {table} ADD data jsonb, ADD numbers int[], ADD documents jsonb[]")
     services.catalog.record(columns=["cents", "name", "data", "numbers", "documents"])
@@ -198,63 +186,34 @@ def test_marked_values_pass_through_an_upgrade_and_a_rollback(services, site, re
     filled = services.states()[0].outcome.floor
 
     def write(key):
-        """Return the text of the JSON null in the copy, which a worker of 0.8.0 stores as NULL."""
+        """Return the text of the JSON null in the copy."""
         services.catalog.execute("UPDATE products SET cents = 0, data = 'null', documents = '{1}' WHERE id = %s", [key])
         services.until_equal("id, cents, numbers, documents")
         return services.store.value("SELECT data::text FROM prices WHERE id = %s", [key])
 
-    schemas.upgrade(services.catalog.url, "outbox")
-    schemas.upgrade(services.store.url, "consumer")
-    services.catalog.maintain()
     assert write(2) is None
-    site.deploy(relay=relay, worker=worker)
-    assert write(3) == ("null" if worker == NEW else None)
     site.deploy(relay=NEW, worker=NEW)
-    assert write(4) == "null"
+    services.catalog.maintain()
+    assert write(3) == "null"
     services.run_for(60, step_seconds=10)
     assert services.states()[0].outcome.floor == filled
-    assert services.resync().different == (1 if worker == NEW else 2)
+    assert services.resync().different == 1
     assert not services.differing("id, cents, data, numbers, documents")
-
-    site.deploy(relay=OLD, worker=OLD)
-    assert write(5) is None
-    site.request_deleting_resync(relay=OLD, worker=OLD)
-    assert services.until_compared("record-rows").differences.extra == len(EXTRA_KEYS)
-    assert site.deleted_keys() == EXTRA_KEYS
-    assert services.store.value("SELECT count(*) FROM message_failures") == 0
 
 
 @from_0_8_0
-@pytest.mark.parametrize(("relay", "worker"), [(OLD, NEW), (NEW, OLD), (NEW, NEW)])
-def test_migration_deletes_rows_only_if_both_sides_are_upgraded(services, site, release, relay, worker):
+def test_migration_of_the_source_deletes_rows_of_a_copy_that_the_release_filled(services, site):
     site.fill(relay=OLD, worker=OLD)
     schemas.upgrade(services.catalog.url, "outbox")
     services.write_unrecorded("DELETE FROM products WHERE id = 2")
     services.catalog.execute("ALTER TABLE products ALTER cents TYPE bigint")
     services.catalog.maintain()
-    site.deploy(relay=relay, worker=worker)
-    expected = Differences(extra=1) if relay == worker else Differences(kept=1)
-    assert services.until_compared("restore").differences == expected
-    status = run_released(release, services, "status")
-    assert status.returncode == 0, status.stderr
-
-
-@from_0_8_0
-def test_resync_for_a_migration_deletes_nothing_after_a_rollback(services, site):
-    site.fill(relay=NEW, worker=NEW)
-    services.write_unrecorded("DELETE FROM products WHERE id = 2")
-    services.catalog.execute("ALTER TABLE products ALTER cents TYPE bigint")
-    services.catalog.maintain()
     site.deploy(relay=NEW, worker=NEW)
-    assert site.until_resync(lambda resync: resync.position).follows_migration
-
-    site.deploy(relay=OLD, worker=OLD)
-    assert services.until_compared("restore").differences == Differences(kept=1)
-    assert site.deleted_keys() == []
+    assert services.until_compared("restore").differences == Differences(extra=1)
 
 
 @from_0_8_0
-def test_restarted_recording_repairs_a_rounded_copy_beside_the_release(services, site, release):
+def test_restarted_recording_repairs_a_rounded_copy(services, site):
     services.catalog.execute(f"{LOSSY_TYPE}; ALTER TABLE products ADD place spot DEFAULT 'exact'")
     services.store.execute("ALTER TABLE prices ADD place text")
     services.catalog.record(columns=["cents", "name", "place"])
@@ -274,12 +233,9 @@ def test_restarted_recording_repairs_a_rounded_copy_beside_the_release(services,
         schemas.upgrade(services.catalog.url, "outbox")
     site.follow()
     services.catalog.execute(re.search("`(BEGIN.*?)`", str(refused.value))[1])
-    schemas.upgrade(services.catalog.url, "outbox")
+    site.deploy(relay=NEW, worker=NEW)
     assert services.until_compared("restore").differences.different == ROWS
     assert services.store.value(places) == ["exact"]
 
     services.catalog.record(columns=["cents", "name", "place"])
     site.follow()
-    assert run_released(release, services, "record-rows", "products", "--yes", "--rate=0").returncode == 0
-    findings = json.loads(run_released(release, services, "doctor", "--json").stdout)
-    assert [each["what"] for each in findings if each["code"] == "table-unrecorded"] == ["1 recorded table checked"]

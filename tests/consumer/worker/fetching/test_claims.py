@@ -136,7 +136,7 @@ def test_pending_deliveries_of_a_reused_name_are_reclaimed(site: ConsumerHarness
     eventually(lambda: site.starts.read_text())
     first.kill()
     first.wait()
-    site.redis.delete("{@consumers}:presence:ledger")  # as if it were a worker of 0.5.0
+    site.redis.delete("{@consumers}:presence:ledger")  # nothing shows that it has died
     site.consumer(**settings)
     site.add(1)
     eventually(lambda: site.state()[0] == 1 and site.pending() == 2)

@@ -117,7 +117,7 @@ def test_retry_waits_for_its_delay_and_no_longer(scenes, monkeypatch, ahead):
 
 
 def pass_ticks_early(database, periods):
-    """Store what a worker of 0.8.0, or one that catches up, leaves after the clock has been ahead."""
+    """Store what a worker that catches up leaves after the clock has been ahead."""
     last = ticks(1)[0] + periods * PERIOD
     database.db.execute("UPDATE consumer_schedules SET checked_until = %s, next_tick = %s", (last, last + PERIOD))
 

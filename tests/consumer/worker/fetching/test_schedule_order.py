@@ -140,7 +140,7 @@ def test_workers_that_see_different_oldest_ticks_do_not_both_start(scene):
 
 
 def test_restored_runs_with_expired_leases_take_turns(scene):
-    """A worker of 0.8.0 leases them together."""
+    """Rows that 0.8.0 stored may have been leased together."""
     requeue(scene, 2, 1, 0)
     scene.production.db.execute("UPDATE message_failures SET lease = gen_random_uuid(), starts = 1")
     for job_id in ids(3):

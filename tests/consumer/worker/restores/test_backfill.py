@@ -260,7 +260,6 @@ def test_without_a_reply_new_events_resume_and_the_gap_is_reported(
     site: BackfillHarness, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     ids, position = restored(site)
-    # Earlier releases do not serve requests.
     monkeypatch.setattr("outbox.relay.recovery.backfill.BackfillServer.run_due", lambda *_: None)
     site.open_gap(position, "restored")
     new, measurements = site.write(2), list[Any]()
