@@ -18,6 +18,8 @@ from outbox.embedded.system import is_port_free, random_free_port
 from pytest_outbox import missing
 from tests.support.waiting import eventually
 
+_START_SECONDS = 300  # only detects a hang: beside the other tests, a start can take two minutes
+
 
 def program(name: str) -> str:
     # Debian's commands on PATH are wrappers, which switch to the system service's user and directories.
@@ -83,7 +85,7 @@ class Broker:
             with self.channel():
                 return True
 
-        eventually(accepts_connections, 90, ignoring=(AMQPConnectionError, OSError), poll_seconds=0.2)
+        eventually(accepts_connections, _START_SECONDS, ignoring=(AMQPConnectionError, OSError), poll_seconds=0.2)
 
     def kill(self) -> None:
         if self._node is not None:
