@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import shutil
+import socket
 import subprocess
 import uuid
 from collections.abc import Iterator
@@ -82,6 +83,8 @@ class Broker:
 
         def accepts_connections() -> bool:
             assert node.poll() is None, output.read_text()
+            # The log of each failed attempt of pika would keep two descriptors open.
+            socket.create_connection(("127.0.0.1", self.port)).close()
             with self.channel():
                 return True
 
