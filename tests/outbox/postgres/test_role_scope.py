@@ -15,15 +15,15 @@ from outbox import Event, record
 from outbox.cli import app as outbox_app
 from outbox.doctor.role_checks import check_roles
 from outbox.embedded import postgres_servers
-from outbox.postgres import schema
 from outbox.postgres.roles import ROLES
 from outbox.store import Store
 from outbox.store.recorded_tables import recorded_tables
 from tests.faults.test_upgrade import release  # noqa: F401 - a fixture
+from tests.outbox.installations import install_both
 from tests.support import cached_cli
 from tests.support.snippets import shown
 
-pytestmark = pytest.mark.long
+pytestmark = [pytest.mark.long, pytest.mark.xdist_group("role_scope")]  # run `create_databases` once per version
 
 APPS = {"outbox": outbox_app, "consumer": consumer_app}
 #: The logins of the manual's example, without their database's name.
@@ -41,16 +41,20 @@ RECORD_PATIENTS = """
 """
 
 
+def create_databases(url):
+    with psycopg.connect(url, autocommit=True) as connection:
+        for name in ("production", "staging"):
+            connection.execute(f"CREATE ROLE {name}_owner LOGIN")
+            connection.execute(f"CREATE DATABASE {name} OWNER {name}_owner")
+            install_both(make_conninfo(url, dbname=name, user=f"{name}_owner"))
+
+
 class Server:
     """A server with the migrated databases ``production`` and ``staging``, each with an owner of its own."""
 
-    def __init__(self, server):
-        self.url = server.url
-        for name in ("production", "staging"):
-            self.run("postgres", f"CREATE ROLE {name}_owner LOGIN")
-            self.run("postgres", f"CREATE DATABASE {name} OWNER {name}_owner")
-            for branch in APPS:
-                schema.upgrade(f"postgresql://{name}_owner@127.0.0.1:{server.port}/{name}", branch)
+    def __init__(self, own_postgres, **options):
+        settings = {"jit": "off"}  # compiling the queries on the catalogs costs more than running them
+        self.url = own_postgres(setup=create_databases, settings=settings, **options).url
 
     def connect(self, database, user="postgres"):
         return psycopg.connect(make_conninfo(self.url, dbname=database, user=user), autocommit=True)
@@ -70,16 +74,21 @@ class Server:
         return {finding.code for finding in found if finding.level != "ok"}
 
     def usable_tables(self, database, login):
-        query = f"""
+        return self.tables_by_login(database, {login: login})[login]
+
+    def tables_by_login(self, database, logins):
+        """Replace each login in a dictionary with the tables that it can use."""
+        query = """
             SELECT relname FROM pg_class WHERE relnamespace = 'public'::regnamespace AND relkind IN ('r', 'p', 'v')
-            AND has_any_column_privilege('{login}', oid, 'SELECT, INSERT, UPDATE')
+            AND has_any_column_privilege(%s, oid, 'SELECT, INSERT, UPDATE')
         """
-        return {name for (name,) in self.run(database, query)}
+        with self.connect(database) as connection:
+            return {key: {name for (name,) in connection.execute(query, [login])} for key, login in logins.items()}
 
 
 @pytest.fixture(params=sorted(postgres_servers()))  # role rules changed in PostgreSQL 16
 def server(request, own_postgres):
-    return Server(own_postgres(binaries=postgres_servers()[request.param]))
+    return Server(own_postgres, binaries=postgres_servers()[request.param])
 
 
 def test_second_database_needs_a_prefix(server):
@@ -115,7 +124,7 @@ def test_roles_of_a_dropped_database_can_be_reused(server):
 
 
 def test_script_succeeds_if_it_may_not_revoke_the_statistics(own_postgres):
-    server = Server(own_postgres())
+    server = Server(own_postgres)
     server.run("postgres", "ALTER ROLE staging_owner CREATEROLE")
     server.apply("staging", user="staging_owner")
     server.run("postgres", "GRANT pg_read_all_stats TO outbox_monitor")
@@ -138,7 +147,10 @@ def test_manual_separates_the_databases_of_an_earlier_release(server, release): 
         server.run(database, RECORD_PATIENTS, f"{database}_owner")
     with server.connect("staging", "staging_publisher") as relay:
         assert Store().partitions.create(relay, 1000, 1)
-    before = {login: server.usable_tables("staging", f"staging_{login}") for login in [*LOGINS, "owner"]}
+    of_staging, of_production = (
+        {login: f"{database}_{login}" for login in [*LOGINS, "owner"]} for database in ("staging", "production")
+    )
+    before = server.tables_by_login("staging", of_staging)
     assert server.warnings("staging", "staging_publisher") == {"roles-shared", "roles-statistics"}
     with pytest.raises(psycopg.errors.RaiseException, match="privileges in database staging"):
         server.apply("production")
@@ -146,7 +158,7 @@ def test_manual_separates_the_databases_of_an_earlier_release(server, release): 
     expected = {login: set(tables) for login, tables in before.items()}
 
     def assert_staging_works():
-        assert {login: server.usable_tables("staging", f"staging_{login}") for login in before} == expected
+        assert server.tables_by_login("staging", of_staging) == expected
         server.run("staging", "UPDATE patients SET diagnosis = diagnosis || '.'", "staging_owner")
         with server.connect("staging", "staging_shop") as shop, shop.transaction():
             record(shop, Event(topic="t", type="e", payload=1))
@@ -164,9 +176,9 @@ def test_manual_separates_the_databases_of_an_earlier_release(server, release): 
     assert {member for member, _ in members} == {f"production_{login}" for login in before}
     server.apply("production")
 
-    for login in before:
-        assert server.usable_tables("production", f"staging_{login}") == set(), login
-        assert server.usable_tables("staging", f"production_{login}") == set(), login
+    no_tables = {login: set() for login in before}
+    assert server.tables_by_login("production", of_staging) == no_tables
+    assert server.tables_by_login("staging", of_production) == no_tables
     assert server.warnings("production") == server.warnings("staging") == set()
     assert server.run("postgres", "SELECT FROM pg_roles WHERE rolname ~ '^(production|staging)' "
                       "AND pg_has_role(oid, 'pg_read_all_stats', 'MEMBER')") == []  # fmt: skip

@@ -21,8 +21,10 @@ from outbox.errors import AlreadySealed, StaleRelay
 from outbox.postgres import schema as schemas
 from outbox.store import BEGINNING, Batch, Expiry, Group, Store, Window, moves
 from pytest_outbox import missing, new_database, started
+from tests.outbox.installations import install_outbox
 from tests.support import cached_cli
 from tests.support.bouncer import Bouncer
+from tests.support.cached_postgres import CachedPostgres
 from tests.support.proxy import Proxy, port_of, through
 from tests.support.relay_harness import TOPIC, RelayHarness, drain
 from tests.support.restore import BINARIES, drained, every_version, once, records
@@ -49,17 +51,25 @@ def binaries(request: pytest.FixtureRequest) -> Path:
 @pytest.fixture(scope="module")
 def servers(binaries: Path) -> Iterator[list[PostgresServer]]:
     with ExitStack() as stack:
-        yield [stack.enter_context(started(PostgresServer, binaries=binaries, settings=SETTINGS)) for _ in range(2)]
+        kinds = CachedPostgres, PostgresServer  # the second runs initdb, so the system identifiers differ
+        yield [stack.enter_context(started(kind, binaries=binaries, settings=SETTINGS)) for kind in kinds]
+
+
+@pytest.fixture(scope="module")
+def template(servers: list[PostgresServer]) -> Iterator[str]:
+    """The name of a database on the first server that has the outbox's tables."""
+    with new_database(servers[0].url) as url:
+        schemas.upgrade(url, "outbox")
+        yield url.rpartition("/")[2]
 
 
 @pytest.fixture
-def move(servers: list[PostgresServer], binaries: Path, redis_url: str, prefix: str) -> Iterator[Move]:
-    with new_database(servers[0].url) as url, psycopg.connect(servers[1].url, autocommit=True) as target:
-        schemas.upgrade(url, "outbox")
-        with RelayHarness(url, redis_url, prefix) as old:
+def move(servers: list[PostgresServer], template: str, binaries: Path, redis_url: str, prefix: str) -> Iterator[Move]:
+    with new_database(servers[0].url, template=template) as url, RelayHarness(url, redis_url, prefix) as old:
+        with psycopg.connect(servers[1].url, autocommit=True) as target:
             target.execute(f'CREATE DATABASE "{old.db.info.dbname}"')
-            with RelayHarness(on(servers[1], url), redis_url, prefix) as new:
-                yield Move(old, new, binaries)
+        with RelayHarness(on(servers[1], url), redis_url, prefix) as new:
+            yield Move(old, new, binaries)
 
 
 def on(server: PostgresServer, url: str) -> str:
@@ -188,8 +198,7 @@ def test_logical_replication_applies_each_event_once(move: Move, database_url: s
 @pytest.fixture
 def clone(binaries: Path, own_postgres: Callable[..., PostgresServer], redis_url: str, prefix: str) -> Iterator[Move]:
     """A move to a promoted physical copy, which shares the system identifier and every row's xmin."""
-    primary = own_postgres(binaries=binaries, settings=SETTINGS)
-    schemas.upgrade(primary.url, "outbox")
+    primary = own_postgres(setup=install_outbox, binaries=binaries, settings=SETTINGS)
     with RelayHarness(primary.url, redis_url, prefix) as old:
         old.write(3)
         drain(old.relay())

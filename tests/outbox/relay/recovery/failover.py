@@ -12,10 +12,10 @@ import pytest
 
 from consumer.operations.reconcile import reconcile
 from outbox.embedded import PostgresServer, ValkeyServer
-from outbox.postgres import schema as schemas
 from outbox.relay import Relay
 from outbox.store import Store
 from pytest_outbox import missing
+from tests.outbox.installations import install_outbox
 from tests.support.proxy import Proxy, port_of, through
 from tests.support.relay_harness import RelayHarness, ledger
 from tests.support.restore import BINARIES
@@ -51,8 +51,7 @@ class FailoverSetup:
         **settings: str,
     ) -> None:
         self._stack, self._start, self._redis_url, self.binaries = stack, start, redis_url, binaries
-        self.primary = start(binaries=binaries, settings=PRIMARY | settings)
-        schemas.upgrade(self.primary.url, "outbox")
+        self.primary = start(setup=install_outbox, binaries=binaries, settings=PRIMARY | settings)
         self.proxy = stack.enter_context(Proxy(port_of(self.primary.url)))
         self.old = self.harness(self.primary.url)
         self.consumer = self.harness(ledger_url)

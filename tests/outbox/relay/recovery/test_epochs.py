@@ -5,7 +5,7 @@ from __future__ import annotations
 import logging
 import secrets
 import uuid
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor
 
 import psycopg
@@ -13,7 +13,6 @@ import pytest
 
 from outbox.errors import StaleRelay, TransportError, TransportUnavailable
 from outbox.operations import admin
-from outbox.postgres import schema as schemas
 from outbox.relay import Counts, Relay
 from outbox.relay.loop import is_retryable
 from outbox.store import Connection, Store, moves
@@ -26,15 +25,20 @@ from tests.support.restore import expire_lease
 from tests.support.waiting import eventually, run_steps
 
 
+@pytest.fixture
+def second_url(migrated_databases: Callable[..., str]) -> str:
+    return migrated_databases("outbox")
+
+
 @pytest.mark.long
 def test_an_unknown_marker_opens_a_new_epoch_and_the_older_relay_refuses(
-    harness: RelayHarness, empty_database_url: str
+    harness: RelayHarness, second_url: str
 ) -> None:
     """A restored copy lacks the last batches, and the original database is still running."""
     harness.write(4)
     old = harness.relay()
     drain(old)
-    with RelayHarness(empty_database_url, harness.redis_url, harness.prefix) as restored:
+    with RelayHarness(second_url, harness.redis_url, harness.prefix) as restored:
         restored.restore(harness)
         expire_lease(harness)
         ids = restored.write(3)
@@ -84,7 +88,7 @@ def test_unknown_timeline_opens_no_epoch(harness: RelayHarness) -> None:
 
 @pytest.mark.long
 def test_lost_events_are_reported_once_up_to_the_scan_limit(
-    harness: RelayHarness, empty_database_url: str, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
+    harness: RelayHarness, second_url: str, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("outbox.relay.recovery.lost_events._MAX_COMPARED", 3)
 
@@ -98,7 +102,7 @@ def test_lost_events_are_reported_once_up_to_the_scan_limit(
     lost = harness.write(5)
     drain(harness.relay())
     with (
-        RelayHarness(empty_database_url, harness.redis_url, harness.prefix) as restored,
+        RelayHarness(second_url, harness.redis_url, harness.prefix) as restored,
         caplog.at_level(logging.ERROR),
     ):
         restored.restore(harness)
@@ -119,13 +123,13 @@ def test_lost_events_are_reported_once_up_to_the_scan_limit(
 
 @pytest.mark.long
 def test_only_events_missing_from_the_outbox_are_reported_lost(
-    harness: RelayHarness, empty_database_url: str, caplog: pytest.LogCaptureFixture
+    harness: RelayHarness, second_url: str, caplog: pytest.LogCaptureFixture
 ) -> None:
     seen: list[Measurement] = []
     ids = harness.write(3)
     drain(harness.relay())
     with (
-        RelayHarness(empty_database_url, harness.redis_url, harness.prefix) as restored,
+        RelayHarness(second_url, harness.redis_url, harness.prefix) as restored,
         caplog.at_level(logging.ERROR),
     ):
         restored.restore(harness)
@@ -139,14 +143,14 @@ def test_only_events_missing_from_the_outbox_are_reported_lost(
 
 @pytest.mark.long
 def test_slow_lost_event_scan_does_not_block_publishing(
-    harness: RelayHarness, empty_database_url: str, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
+    harness: RelayHarness, second_url: str, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("outbox.relay.recovery.lost_events._SCAN_TIMEOUT_SECONDS", 0.3)
     harness.write(2)
     harness.write(2, topic="other")
     drain(harness.relay())
     with (
-        RelayHarness(empty_database_url, harness.redis_url, harness.prefix) as restored,
+        RelayHarness(second_url, harness.redis_url, harness.prefix) as restored,
         caplog.at_level(logging.ERROR),
     ):
         restored.restore(harness)
@@ -182,14 +186,13 @@ def test_relay_adopts_an_epoch_opened_by_another_relay(harness: RelayHarness) ->
 
 @pytest.mark.long
 def test_stream_of_another_outbox_is_untouched_until_new_epoch(
-    harness: RelayHarness, empty_database_url: str, caplog: pytest.LogCaptureFixture
+    harness: RelayHarness, second_url: str, caplog: pytest.LogCaptureFixture
 ) -> None:
     """Two services accidentally share a topic. The owner and all other topics are unaffected."""
     harness.write(4)
     first = harness.relay()
     drain(first)
-    schemas.upgrade(empty_database_url, "outbox")
-    with RelayHarness(empty_database_url, harness.redis_url, harness.prefix) as other:
+    with RelayHarness(second_url, harness.redis_url, harness.prefix) as other:
         other.write(3)
         elsewhere = other.write(2, topic="elsewhere")
         second = other.relay(trim_seconds=0.001, check_seconds=0.001)

@@ -4,13 +4,14 @@ from __future__ import annotations
 
 from contextlib import ExitStack
 
+import psycopg
 import pytest
 from sqlalchemy import make_url
 
-from outbox.embedded import PostgresServer
 from outbox.errors import SettingsError
 from outbox.operations import admin
 from outbox.postgres import schema as schemas
+from tests.outbox.installations import install_outbox
 from tests.support.recreation import recreate_database
 from tests.support.relay_harness import TOPIC, RelayHarness, drain
 
@@ -34,13 +35,15 @@ def new_outbox(harness):
 
 
 @pytest.fixture
-def namesake(harness, new_outbox):
+def namesake(harness, own_postgres, new_outbox):
     """An outbox with one event, in a database of the same name on another server."""
-    with PostgresServer() as server:
-        url = make_url(server.url).set(database=make_url(harness.database_url).database).render_as_string(False)
-        recreate_database(url)
-        (created := new_outbox(url)).write()
-        yield created
+    server = own_postgres(setup=install_outbox)
+    name = make_url(harness.database_url).database
+    with psycopg.connect(server.url, dbname="template1", autocommit=True) as connection:
+        connection.execute(f"ALTER DATABASE postgres RENAME TO {name}")
+    (created := new_outbox(make_url(server.url).set(database=name).render_as_string(False))).write()
+    created.db.execute("UPDATE outbox_epoch SET opened_at = now()")  # after the other's relay has stopped
+    return created
 
 
 def stream_state(harness):

@@ -9,13 +9,12 @@ from collections import Counter
 from collections.abc import Callable
 from pathlib import Path
 
-import psycopg
 import pytest
 
 from outbox.embedded import PostgresServer, ValkeyServer, postgres_servers
 from outbox.errors import RelayRefused, StaleRelay
-from outbox.postgres import schema as schemas
 from pytest_outbox import missing
+from tests.outbox.installations import install_both
 from tests.outbox.relay.recovery.failover import FailoverSetup
 from tests.outbox.relay.recovery.failover import binaries as binaries
 from tests.outbox.relay.recovery.failover import failover as failover
@@ -173,6 +172,10 @@ def test_acknowledgements_from_another_timeline_are_ignored(
         assert set(new.ids()) >= set(ids)
 
 
+def use_transaction_ids(harness: RelayHarness, number: int) -> None:
+    harness.db.execute(f"DO $$ BEGIN FOR i IN 1..{number} LOOP PERFORM pg_current_xact_id(); COMMIT; END LOOP; END $$")
+
+
 @pytest.mark.long
 def test_a_dump_restored_into_another_cluster_loses_nothing(
     own_postgres: Callable[..., PostgresServer], own_valkey: Callable[..., ValkeyServer]
@@ -181,13 +184,9 @@ def test_a_dump_restored_into_another_cluster_loses_nothing(
     if programs is None or not os.access(programs / "pg_dump", os.X_OK):
         missing("no pg_dump here")
     # A dump loads only into a server that is at least as new as its pg_dump.
-    old, new, valkey = own_postgres(), own_postgres(binaries=programs), own_valkey()
-    for branch in ("outbox", "consumer"):
-        schemas.upgrade(old.url, branch)  # type: ignore[arg-type]
+    old, new, valkey = own_postgres(setup=install_both), own_postgres(binaries=programs), own_valkey()
     with RelayHarness(old.url, valkey.url) as before:
-        with psycopg.connect(old.url, autocommit=True) as connection:
-            for _ in range(3000):
-                connection.execute("SELECT pg_current_xact_id()")
+        use_transaction_ids(before, 3000)
         before.make_tables()
         relay = before.relay(batch_rows=3)
         before.write(10)
@@ -208,9 +207,7 @@ def test_a_dump_restored_into_another_cluster_loses_nothing(
             drain(after.relay(batch_rows=4))
             assert after.consume() == Counter(dict.fromkeys(after.outbox(), 1))
             assert after.one("SELECT count(*) FROM public.outbox_epoch") > 1
-            with psycopg.connect(new.url, autocommit=True) as connection:
-                for _ in range(3500):  # passing the old cluster's IDs must not republish events
-                    connection.execute("SELECT pg_current_xact_id()")
+            use_transaction_ids(after, 3500)  # passing the old cluster's IDs must not republish events
             length = after.length()
             after.write(1)
             assert drain(after.relay()).published == 1

@@ -17,13 +17,16 @@ import psycopg
 import pytest
 
 from outbox import doctor
-from outbox.embedded import PostgresServer, ValkeyServer, postgres_servers
-from outbox.postgres import schema
+from outbox.embedded import ValkeyServer, postgres_servers
 from outbox.settings import RelaySettings
-from pytest_outbox import missing
+from pytest_outbox import missing, started
+from tests.outbox.installations import install_both
+from tests.support.cached_postgres import CachedPostgres
 from tests.support.relay_harness import ROOT, RelayHarness, drain
 from tests.support.snippets import blocks, shown
 from tests.support.tls import with_tls
+
+pytestmark = pytest.mark.xdist_group("tls")  # create the certificates and the database only once
 
 PAGE = (ROOT / "docs/operations/tls.md").read_text()
 
@@ -55,8 +58,8 @@ def address(name: str, folder: Path, port: int, *, client: bool = False) -> str:
     return url.replace("db.example.com/shop", f"localhost:{port}/postgres")
 
 
-@pytest.fixture
-def database(folder: Path, own_postgres: Callable[..., PostgresServer]) -> int:
+@pytest.fixture(scope="module")
+def database(folder: Path) -> Iterator[int]:
     """The port of a TLS-only server that authenticates ``relay`` by certificate. The bundled one lacks TLS."""
     capable = [path for path in postgres_servers().values() if path.is_relative_to("/usr/lib/postgresql")]
     if not capable:
@@ -73,14 +76,13 @@ def database(folder: Path, own_postgres: Callable[..., PostgresServer]) -> int:
         r"^(\w+) = (?:'(.+?)'|(\w+))", shown("docs/operations/tls.md", "servers"), re.MULTILINE
     ):
         settings[name] = f"{folder}/{files[file]}" if file else value
-    port = own_postgres(binaries=capable[-1], settings=settings).port
-    assert port is not None
-    url = address("DATABASE_URL", folder, port).replace("relay@", "postgres@")
-    for package in ("outbox", "consumer"):
-        schema.upgrade(url, package)
-    with psycopg.connect(url) as connection:
-        connection.execute("CREATE ROLE relay LOGIN SUPERUSER")
-    return port
+    with started(CachedPostgres, binaries=capable[-1], settings=settings | {"fsync": "off"}) as server:
+        assert server.port is not None
+        url = address("DATABASE_URL", folder, server.port).replace("relay@", "postgres@")
+        install_both(url)
+        with psycopg.connect(url) as connection:
+            connection.execute("CREATE ROLE relay LOGIN SUPERUSER")
+        yield server.port
 
 
 @pytest.fixture
