@@ -11,6 +11,8 @@ from contextlib import ExitStack
 
 import psycopg
 import redis
+import sqlalchemy
+from sqlalchemy.ext.asyncio import create_async_engine
 
 from consumer import Consumer
 from consumer.copies.state import list_copies
@@ -72,6 +74,15 @@ class Services:
 
     def connect(self, url):
         return self._stack.enter_context(psycopg.connect(url))
+
+    def engine(self, driver, **options):
+        """Return an engine for the store's database."""
+        url = sqlalchemy.make_url(self.store.url).set(drivername=f"postgresql+{driver}")
+        if "async" in driver:
+            return create_async_engine(url, **options)  # a worker disposes of it
+        engine = sqlalchemy.create_engine(url, **options)
+        self._stack.callback(engine.dispose)
+        return engine
 
     # --- processes ---
 

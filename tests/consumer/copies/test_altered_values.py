@@ -4,6 +4,7 @@
 
 import pytest
 
+from consumer import Retry
 from outbox.transport.copies import Differences
 from tests.consumer.copies.test_types import store_with
 
@@ -71,7 +72,7 @@ def test_value_that_a_column_would_alter_is_rejected(services):
         return f"(id int PRIMARY KEY, {', '.join(f'c{place} {case[side]}' for place, case in enumerate(CASES))})"
 
     services.create(rows=0, shape=shape(0), copy_shape=shape(1), columns=columns)
-    consumer = store_with(services, ELSEWHERE)
+    consumer = store_with(services, ELSEWHERE, retry=Retry(first_seconds=600, longest_seconds=600))
     services.start(consumer)
     fitting = [case[2] for case in CASES]
     services.catalog.execute(f"INSERT INTO products VALUES (-1, {', '.join(['%s'] * len(CASES))})", fitting)

@@ -11,7 +11,7 @@ import pytest
 import sqlalchemy
 from flask_sqlalchemy import SQLAlchemy
 from sqlalchemy import text
-from sqlalchemy.ext.asyncio import async_scoped_session, async_sessionmaker, create_async_engine
+from sqlalchemy.ext.asyncio import async_scoped_session, async_sessionmaker
 from sqlalchemy.orm import scoped_session, sessionmaker
 
 from consumer import Retry
@@ -35,23 +35,6 @@ EXTENDED = pytest.mark.extended
 ONCE = Retry(attempts=1)
 
 
-@pytest.fixture
-def engine_for(services):
-    """Return a function that creates an engine for the store's database."""
-    engines = []
-
-    def create(driver, **options):
-        url = sqlalchemy.make_url(services.store.url).set(drivername=f"postgresql+{driver}")
-        if "async" in driver:
-            return create_async_engine(url, **options)  # a worker disposes of it
-        engines.append(sqlalchemy.create_engine(url, **options))
-        return engines[-1]
-
-    yield create
-    for engine in engines:
-        engine.dispose()
-
-
 def check_life_cycle(services, consumer, **settings):
     """Fill the copy, follow its source and repair it. The copy rejects one row on each path."""
     services.catalog.execute("SET session_replication_role = replica")
@@ -73,10 +56,10 @@ def check_life_cycle(services, consumer, **settings):
 
 
 @pytest.mark.parametrize("driver", [None, "psycopg", "psycopg_async", "asyncpg"])
-def test_connection_does_not_retain_the_rows(services, engine_for, driver):
+def test_connection_does_not_retain_the_rows(services, driver):
     row_bytes = 200_000
     services.create(rows=1, copy_shape=CHECKED)
-    services.start(copying(database=engine_for(driver, **ONE_CONNECTION)) if driver else copying())
+    services.start(copying(database=services.engine(driver, **ONE_CONNECTION)) if driver else copying())
     tracemalloc.start()
     try:
         for letter in "abcdefghijklmnopqrst":
@@ -113,17 +96,17 @@ def task_scoped(engine):
         (async_sessionmaker, "psycopg_async", {"isolation_level": "REPEATABLE READ"}),
     ],
 )
-def test_sqlalchemy_with_one_connection(services, engine_for, kind, driver, options):
+def test_sqlalchemy_with_one_connection(services, kind, driver, options):
     services.create(rows=4, copy_shape=CHECKED)
-    engine = engine_for(driver, **ONE_CONNECTION, **options)
+    engine = services.engine(driver, **ONE_CONNECTION, **options)
     check_life_cycle(services, copying(retry=ONCE, database=kind(engine) if kind else engine))
 
 
-def test_table_is_found_on_the_engines_search_path(services, engine_for, monkeypatch):
+def test_table_is_found_on_the_engines_search_path(services, monkeypatch):
     monkeypatch.setenv("CONSUMER_SCHEMA", "public")
     services.create(rows=4, copy_shape=CHECKED)
     services.store.execute("CREATE SCHEMA shop; ALTER TABLE prices SET SCHEMA shop; SET search_path = shop, public")
-    engine = engine_for("psycopg2", connect_args={"options": "-c search_path=shop"})
+    engine = services.engine("psycopg2", connect_args={"options": "-c search_path=shop"})
     check_life_cycle(services, copying(retry=ONCE, database=sessionmaker(engine)))
 
 
@@ -157,10 +140,10 @@ def test_flask_sqlalchemy(services):
         pytest.param("psycopg_async", True, 1, marks=EXTENDED),
     ],
 )
-def test_beside_handlers_and_callbacks(services, engine_for, driver, is_async, concurrency):
+def test_beside_handlers_and_callbacks(services, driver, is_async, concurrency):
     services.create(rows=4, copy_shape=CHECKED)
     services.store.execute("CREATE TABLE notes (body text)")
-    consumer = copying(database=driver and engine_for(driver), retry=ONCE)
+    consumer = copying(database=driver and services.engine(driver), retry=ONCE)
     add_note = text("INSERT INTO notes VALUES (:body)")
     wrapped = []
 
@@ -199,9 +182,9 @@ def test_beside_handlers_and_callbacks(services, engine_for, driver, is_async, c
 
 
 @pytest.mark.parametrize("driver", ["asyncpg", "psycopg_async"])
-def test_rows_bypass_the_statement_cache(services, engine_for, driver):
+def test_rows_bypass_the_statement_cache(services, driver):
     services.create(rows=0)
-    engine = engine_for(driver, **ONE_CONNECTION)
+    engine = services.engine(driver, **ONE_CONNECTION)
 
     @sqlalchemy.event.listens_for(engine.sync_engine, "connect")
     def prepare_at_once(connection, _record):
@@ -224,10 +207,10 @@ def test_rows_bypass_the_statement_cache(services, engine_for, driver):
     assert longest[0] < 20000
 
 
-def test_background_services_on_the_applications_loop(services, engine_for):
+def test_background_services_on_the_applications_loop(services):
     loop_clock.resume()
     services.create()
-    engine = engine_for("asyncpg", **ONE_CONNECTION)
+    engine = services.engine("asyncpg", **ONE_CONNECTION)
     relay = RelaySettings(database_url=services.catalog.url, redis_url=services.redis_url, key_prefix=services.prefix)
     consumer = copying(database=async_sessionmaker(engine))
 

@@ -3,7 +3,6 @@
 # ruff: noqa: S608 - the tests choose every interpolated name
 
 import pytest
-from sqlalchemy import NullPool, create_engine, make_url
 
 from consumer.operations.resync import Unfinished
 from outbox.transport.copies import Differences
@@ -140,9 +139,7 @@ def test_row_that_cannot_be_stored_is_kept_and_holds_up_no_other(services):
 
 @pytest.mark.parametrize("driver", [None, "psycopg2"])
 def test_extra_row_whose_deletion_fails_at_commit_is_reported(services, driver):
-    engine = driver and create_engine(
-        make_url(services.store.url).set(drivername=f"postgresql+{driver}"), poolclass=NullPool
-    )
+    engine = driver and services.engine(driver)
     services.create()
     services.start()
     services.store.execute("""

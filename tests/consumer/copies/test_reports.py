@@ -4,7 +4,6 @@
 
 import pytest
 from sqlalchemy import NullPool, create_engine, make_url
-from sqlalchemy.ext.asyncio import create_async_engine
 
 from consumer import Consumer, Retry
 from consumer.cli import app
@@ -223,8 +222,7 @@ def test_rejected_row_puts_no_other_row_in_the_servers_log(database_url, server,
         services.write_unrecorded(f"{insert.format(0)}; INSERT INTO products VALUES ('bad', 0)")
         services.relay()
         for number, driver in enumerate([None, "psycopg", "psycopg2", "psycopg_async", "asyncpg"], 1):
-            create = create_async_engine if "async" in (driver or "") else create_engine
-            engine = driver and create(_with_driver(server.url, driver), poolclass=NullPool)
+            engine = driver and services.engine(driver)
             services.store.execute("TRUNCATE prices, consumer_copies")
             worker = services.worker(copying(database=engine, retry=Retry(attempts=1)))
             assert services.until_compared().differences.rejected == 1

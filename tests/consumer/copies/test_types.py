@@ -4,7 +4,6 @@
 
 import psycopg
 import pytest
-import sqlalchemy
 
 from outbox.transport.copies import Differences
 from tests.support.copies import copying
@@ -146,11 +145,9 @@ WORKER = (
 COMMAND = "TimeZone=America/St_Johns DateStyle=German IntervalStyle=postgres_verbose standard_conforming_strings=off"
 
 
-def store_with(services, settings):
-    url = sqlalchemy.make_url(services.store.url).set(drivername="postgresql+psycopg")
+def store_with(services, settings, **consumer_options):
     options = " ".join(f"-c {setting}" for setting in settings.split())
-    engine = sqlalchemy.create_engine(url, connect_args={"options": options}, poolclass=sqlalchemy.NullPool)
-    return copying(database=engine)
+    return copying(database=services.engine("psycopg", connect_args={"options": options}), **consumer_options)
 
 
 def texts(connection, table, columns):
