@@ -25,7 +25,9 @@ from tests.support.terminal import run, terminal, wait_for_startup
 from tests.support.waiting import eventually
 
 PAGE = "docs/how-to/context.md"
-REQUESTS = 200
+#: Each thread of a WSGI server serves several requests, so that a value that leaks from one to the next would show.
+THREADS = 4
+REQUESTS = 6 * THREADS
 STAGES = ("handler", "follow-up", "task")
 #: Request IDs that the middleware must replace. `bind` would refuse the first two.
 INVALID_IDS = [b"x" * 2000, b"tab\there", "é".encode(), b"two words", b""]
@@ -207,21 +209,20 @@ class Site:
         self._export = f"export {shlex.join(f'{name}={value}' for name, value in variables.items())}\n"
 
     def run(self, script: str) -> None:
-        run(self._export + script, self.folder)
+        run(self._export + script, self.folder, forked=True)
 
     @contextmanager
     def serve(self, web: str, worker: str) -> Iterator[None]:
         web_log = self.folder / "web.log"
         with (
-            terminal(f"{self._export}exec {worker}", self.folder, self.folder / "worker.log"),
-            terminal(f"{self._export}exec {web}", self.folder, web_log) as server,
+            terminal(f"{self._export}exec {worker}", self.folder, self.folder / "worker.log", forked=True),
+            terminal(f"{self._export}exec {web}", self.folder, web_log, forked=True) as server,
         ):
             wait_for_startup(server, web_log, f"http://127.0.0.1:{self.port}")
             yield
 
     def waitress(self, application: str) -> str:
-        """Return the command of a server whose threads each serve many requests, so that a leak would show."""
-        return f"waitress-serve --listen 127.0.0.1:{self.port} --threads 16 --connection-limit 500 {application}"
+        return f"waitress-serve --listen 127.0.0.1:{self.port} --threads {THREADS} {application}"
 
 
 @contextmanager
@@ -244,7 +245,8 @@ def flask_site(site: Site) -> Iterator[str]:
     write_guide("flask", site.folder)
     append(site.folder / "shop.py", FLASK_AUTHENTICATION, shown(page, "tenant"), PROBES)
     append(site.folder / "wsgi.py", "from shop import db, probe, probe_tasks\n", shown(page, "middleware"))
-    site.run("python -c 'from wsgi import app, db; app.app_context().push(); db.create_all()'")
+    append(site.folder / "tables.py", "from wsgi import app, db; app.app_context().push(); db.create_all()")
+    site.run("python tables.py")
     with site.serve(site.waitress("wsgi:app"), "consumer run wsgi:probe wsgi:probe_tasks --relay"):
         yield "/orders"
 
@@ -278,7 +280,7 @@ def django_site(site: Site) -> Iterator[str]:
 async def place_orders(url: str, requests: list[dict[str, bytes]]) -> list[int]:
     """Send one order for each set of headers, all at once, and return the orders' IDs."""
     order = {"email": "a@shop.example", "amount_cents": 500}
-    async with httpx.AsyncClient(limits=httpx.Limits(max_connections=None), timeout=90, trust_env=False) as client:
+    async with httpx.AsyncClient(timeout=90, trust_env=False) as client:
         responses = await asyncio.gather(*(client.post(url, json=order, headers=each) for each in requests))
     assert [response.status_code for response in responses] == [201] * len(requests)
     return [response.json()["id"] for response in responses]

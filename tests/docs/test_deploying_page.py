@@ -68,10 +68,10 @@ def shop(tmp_path: Path) -> Iterator[Path]:
 def assert_service_delivers(shop: Path, command: str) -> None:
     log = shop / "worker.log"
     expected = ["action=relay_started", *shown("README.md", "output").splitlines()]
-    with terminal(f"{EXPORT}exec {command}", shop, log) as process:
-        run(EXPORT + "python shop.py", shop)
+    with terminal(f"{EXPORT}exec {command}", shop, log, forked=True) as process:
+        run(EXPORT + "python shop.py", shop, forked=True)
         eventually(lambda: all(line in log.read_text() for line in expected))
-        run(commands("status"), shop)
+        run(commands("status"), shop, forked=True)
     assert process.returncode == 0
 
 

@@ -59,8 +59,9 @@ def test_procfile_delivers_an_event_and_a_task(
     profile = shown(PAGE, "heroku") if database is providers.heroku_postgres else ""
     run(f"set -a; . ./platform.env\n{profile}\nenv | grep _URL= > shop.env", tmp_path)
     procfile = processes("procfile")
-    run(EXPORT + procfile["release"], tmp_path)
-    warnings = set(re.findall(r"^warn +([\w-]+):", run(EXPORT + commands("doctor"), tmp_path), re.MULTILINE))
+    run(EXPORT + procfile["release"], tmp_path, forked=True)
+    report = run(EXPORT + commands("doctor"), tmp_path, forked=True)
+    warnings = set(re.findall(r"^warn +([\w-]+):", report, re.MULTILINE))
     assert warnings - GENERAL == FIRST_RUN | expected
     assert_service_delivers(tmp_path, procfile["worker"])
     assert ("connection-limit" in (tmp_path / "worker.log").read_text()) == (database is providers.heroku_postgres)

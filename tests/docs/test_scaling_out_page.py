@@ -23,6 +23,7 @@ from outbox.relay import Relay
 from outbox.settings import RelaySettings
 from pytest_outbox import new_database
 from tests.support.cluster import Cluster
+from tests.support.forked_programs import forking
 from tests.support.snippets import shown
 from tests.support.waiting import eventually
 
@@ -65,12 +66,15 @@ def test_consumer_applies_the_events_of_two_shards_on_a_cluster(
     commands = re.sub(r"^\$ ", "", shown(PAGE, "run"), flags=re.MULTILINE)
     commands = commands.replace("consumer run", "python pay.py\nconsumer run")
     path = os.pathsep.join([str(Path(sys.executable).parent), os.environ["PATH"]])
-    with Cluster(replicas=False) as cluster, psycopg.connect(urls["DATABASE_URL"], autocommit=True) as db:
+    with (
+        Cluster(replicas=False) as cluster,
+        psycopg.connect(urls["DATABASE_URL"], autocommit=True) as db,
+        forking(os.environ | urls | {"PATH": path, "REDIS_URL": cluster.url}) as environment,
+    ):
         db.execute("CREATE TABLE lines (shard text, wallet text, amount int)")
-        environment = os.environ | urls | {"PATH": path, "REDIS_URL": cluster.url}
         shell = subprocess.Popen(["bash", "-ec", commands], cwd=tmp_path, env=environment, start_new_session=True)
         try:
-            eventually(lambda: db.execute("SELECT FROM lines").rowcount >= 2)
+            eventually(lambda: db.execute("SELECT FROM lines").rowcount >= 2, poll_seconds=0.1)
         finally:
             os.killpg(shell.pid, signal.SIGKILL)
             shell.wait()

@@ -23,6 +23,7 @@ from consumer.settings import ConsumerSettings
 from outbox.settings import RelaySettings, unknown_variables
 from tests.support import forkserver
 from tests.support.command_lines import check_call
+from tests.support.forked_programs import forking
 from tests.support.paths import ROOT
 from tests.support.snippets import shown
 from tests.support.waiting import eventually
@@ -132,7 +133,8 @@ def test_migration_job_creates_the_tables_of_the_handlers(empty_database_url: st
     secret.write_text(f"{empty_database_url}\n")
     path = f"{Path(sys.executable).parent}:{os.defpath}"
 
-    subprocess.run(container["command"], cwd=ROOT, env={"PATH": path, "DATABASE_URL_FILE": str(secret)}, check=True)
+    with forking({"PATH": path, "DATABASE_URL_FILE": str(secret)}) as environment:
+        subprocess.run(container["command"], cwd=ROOT, env=environment, check=True)
 
     with psycopg.connect(empty_database_url) as connection:
         tables = {name for (name,) in connection.execute("SELECT tablename FROM pg_tables")}

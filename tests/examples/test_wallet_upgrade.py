@@ -17,6 +17,7 @@ from examples.wallet.payments.service import delete_customer, receive_payment
 from examples.wallet.sandbox import Database
 from outbox import Event, record
 from pytest_outbox import missing
+from tests.support.forked_programs import forking
 from tests.support.paths import ROOT
 from tests.support.waiting import eventually
 
@@ -41,9 +42,9 @@ def installation(checkout: Path, settings: dict[str, str]) -> Iterator[None]:
     """Run a checkout's migrations, workers and demo as Compose would. The workers run until the block ends."""
     services = yaml.safe_load((checkout / "compose.yaml").read_text())["services"]
     path = f"{Path(sys.executable).parent}:{os.defpath}"
-    environment = settings | {"PATH": path, "PYTHONPATH": str(checkout)}
-    subprocess.run(services["migrate"]["command"], cwd=checkout, env=environment, check=True)
     with ExitStack() as stack:
+        environment = stack.enter_context(forking(settings | {"PATH": path, "PYTHONPATH": str(checkout)}, checkout))
+        subprocess.run(services["migrate"]["command"], cwd=checkout, env=environment, check=True)
         for name in ("relay", "consumer"):
             process = subprocess.Popen(services[name]["command"], cwd=checkout, env=environment)
             stack.enter_context(process)

@@ -7,9 +7,10 @@ import signal
 import subprocess
 import sys
 from collections.abc import Iterator
-from contextlib import contextmanager, suppress
+from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
 from pathlib import Path
 
+from tests.support.forked_programs import forking
 from tests.support.paths import ROOT
 from tests.support.waiting import eventually
 
@@ -24,29 +25,39 @@ def environment() -> dict[str, str]:
     return inherited | {"PATH": path, "PYTHONPATH": str(ROOT), "LC_ALL": "C.UTF-8"}
 
 
-def run(script: str, folder: Path) -> str:
-    """Run a script that must succeed, and return its standard output and error."""
-    done = subprocess.run(
-        ["bash", "-ec", script], cwd=folder, env=environment(),
-        stdin=subprocess.DEVNULL, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True,
-    )  # fmt: skip
+def _variables(forked: bool) -> AbstractContextManager[dict[str, str]]:
+    return forking(environment()) if forked else nullcontext(environment())
+
+
+def run(script: str, folder: Path, *, forked: bool = False) -> str:
+    """Run a script that must succeed, and return its standard output and error.
+
+    Args:
+        forked: Start its Python programs from the fork server, which is much cheaper.
+    """
+    with _variables(forked) as variables:
+        done = subprocess.run(
+            ["bash", "-ec", script], cwd=folder, env=variables,
+            stdin=subprocess.DEVNULL, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True,
+        )  # fmt: skip
     assert done.returncode == 0, f"{script}\n{done.stdout}"
     return done.stdout
 
 
 @contextmanager
-def terminal(script: str, folder: Path, log: Path) -> Iterator[subprocess.Popen[bytes]]:
-    """Run a script in the background, and stop its processes afterwards."""
-    with log.open("w") as output:
-        shell = subprocess.Popen(
-            ["bash", "-ec", script], cwd=folder, env=environment(), stdout=output, stderr=output, start_new_session=True
-        )
-    try:
-        yield shell
-    finally:
-        with suppress(ProcessLookupError):  # they have all exited
-            os.killpg(shell.pid, signal.SIGTERM)
-        shell.wait()
+def terminal(script: str, folder: Path, log: Path, *, forked: bool = False) -> Iterator[subprocess.Popen[bytes]]:
+    """Run a script in the background, and stop its processes afterwards. See `run` for `forked`."""
+    with _variables(forked) as variables:
+        with log.open("w") as output:
+            shell = subprocess.Popen(
+                ["bash", "-ec", script], cwd=folder, env=variables, stdout=output, stderr=output, start_new_session=True
+            )
+        try:
+            yield shell
+        finally:
+            with suppress(ProcessLookupError):  # they have all exited
+                os.killpg(shell.pid, signal.SIGTERM)
+            shell.wait()
 
 
 def wait_for_startup(process: subprocess.Popen[bytes], log: Path, text: str, count: int = 1) -> None:
