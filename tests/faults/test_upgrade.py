@@ -44,14 +44,26 @@ HARMLESS_WARNINGS = r"fsync is off|action=(migrate|partition_waits|partition_too
 pytestmark = pytest.mark.long
 
 
+def release_case(commit: str, *values: object) -> object:
+    """Return a test's parameters. The cases of a release run in one process, which imports the release only once."""
+    extended = [pytest.mark.extended] if commit in EXTENDED else []
+    return pytest.param(commit, *values, marks=[pytest.mark.xdist_group(f"release-{commit}"), *extended])
+
+
 @pytest.fixture
 def release(commit: str, tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """Extract the release's packages. They run with the currently installed dependencies."""
-    folder = tmp_path_factory.mktemp("release")
+    """Extract the release's packages. They run with the currently installed dependencies.
+
+    The tests of one process share the folder, and with it the bytecode and the fork server.
+    """
+    folder = tmp_path_factory.getbasetemp() / f"release-{commit}"
+    if folder.exists():
+        return folder
     packages = ("outbox", "consumer", "migrations")
     archive = subprocess.run(["git", "archive", commit, *packages], cwd=ROOT, capture_output=True)
     if archive.returncode:
         missing(f"this clone does not have commit {commit}")
+    folder.mkdir()
     subprocess.run(["tar", "-x", "-C", folder], input=archive.stdout, check=True)
     return folder
 
@@ -135,9 +147,7 @@ def deployment(empty_database_url: str, redis_url: str, prefix: str, tmp_path: P
 
 
 SERVICE = ("outbox relay", "consumer run tests.faults.upgraded:ledger", "tests.faults.upgraded")
-OLDER = [
-    pytest.param(each, marks=pytest.mark.extended if each in EXTENDED else ()) for each in RELEASES if each != PREVIOUS
-]
+OLDER = [release_case(each) for each in RELEASES if each != PREVIOUS]
 
 
 @pytest.mark.parametrize("commit", OLDER)
@@ -170,7 +180,7 @@ def test_stopped_site_is_migrated_with_its_backlog(commit, deployment, release):
     assert deployment.logged_problems() == set()
 
 
-@pytest.mark.parametrize("commit", [PREVIOUS])
+@pytest.mark.parametrize("commit", [release_case(PREVIOUS)])
 def test_upgrade_and_rollback_under_load(commit: str, deployment: Deployment, release: Path) -> None:
     deployment.migrate(release)
     assert deployment.revisions() == RELEASES[commit]
@@ -201,7 +211,7 @@ def test_upgrade_and_rollback_under_load(commit: str, deployment: Deployment, re
     assert deployment.logged_problems() == set()
 
 
-@pytest.mark.parametrize("commit", [PREVIOUS])
+@pytest.mark.parametrize("commit", [release_case(PREVIOUS)])
 def test_delayed_events_pass_through_an_upgrade_and_a_rollback(commit, deployment, release):
     harness = deployment.harness
     deployment.migrate(release)
@@ -282,9 +292,8 @@ def assert_versions_kept_their_effect(history, applied_versions):
             assert change not in applied, history
 
 
-@pytest.mark.parametrize("method", ["on", "on_batch"])
-@pytest.mark.parametrize("commit", ["e5d76dee"])
-def test_versions_keep_their_effect_after_an_upgrade(deployment, release, method):
+@pytest.mark.parametrize("commit", [release_case("e5d76dee")])
+def test_versions_keep_their_effect_after_an_upgrade(deployment, release):
     harness = deployment.harness
     command = "consumer run tests.faults.versioned:ledger"
     histories = every_history()
@@ -305,14 +314,14 @@ def test_versions_keep_their_effect_after_an_upgrade(deployment, release, method
         elif turn == 2:
             worker = deployment.start(ROOT, command, TURN=str(turn), ACROSS_TYPES="no")
         else:
-            worker = deployment.start(ROOT, command, TURN=str(turn), ACROSS_TYPES=method)
+            worker = deployment.start(ROOT, command, TURN=str(turn), ACROSS_TYPES="yes")
         wait_until_finished(harness, [event_ids[change] for change in finished_by(histories, turn)])
         deployment.stop(worker)
 
     # Without the ledger, only the stored versions distinguish a replay from a reuse.
     harness.db.execute("DELETE FROM public.processed_messages")
     deployment.run(ROOT, f"outbox replay --topic {TOPIC} --yes")
-    worker = deployment.start(ROOT, command, TURN=str(TURNS[-1]), ACROSS_TYPES=method)
+    worker = deployment.start(ROOT, command, TURN=str(TURNS[-1]), ACROSS_TYPES="yes")
     wait_until_finished(harness, list(event_ids.values()))
     deployment.stop(worker)
 

@@ -3,14 +3,13 @@
 # ruff: noqa: F811, S608 - fixtures are imported; statements are composed of generated role names
 
 import os
-import subprocess
 import sys
 
 import pytest
 
 from outbox.postgres import schema
 from outbox.postgres.closing import Choices
-from tests.faults.test_upgrade import EXTENDED, RELEASES, release  # noqa: F401 - a fixture
+from tests.faults.test_upgrade import RELEASES, release, release_case  # noqa: F401 - a fixture
 from tests.outbox.postgres.test_access import site  # noqa: F401 - a fixture
 from tests.outbox.postgres.test_closing import (
     BRANCHES,
@@ -24,6 +23,7 @@ from tests.outbox.postgres.test_closing import (
     write_as,
 )
 from tests.outbox.recorded_tables.test_snapshot_privileges import PATIENTS, RECORD_PATIENTS, rows_from_reader
+from tests.support import forkserver
 
 pytestmark = pytest.mark.long
 
@@ -42,13 +42,13 @@ TABLES_OF_0_7_0 = "outbox_recordings, outbox_snapshots, consumer_copies"
 def install(release, site):
     for package in BRANCHES:
         command = [sys.executable, "-m", package, "migrate"]
-        subprocess.run(command, cwd=release, env=os.environ | {"DATABASE_URL": site.url}, check=True)
+        forkserver.run(command, packages=release, cwd=release, env=os.environ | {"DATABASE_URL": site.url}, check=True)
 
 
 CASES = [
-    *(pytest.param(each, with_command, marks=pytest.mark.extended if each in EXTENDED else ()) for each in RELEASES),
-    pytest.param("86081b1", with_script),
-    pytest.param("86081b1", in_own_transaction),
+    *(release_case(each, with_command) for each in RELEASES),
+    release_case("86081b1", with_script),
+    release_case("86081b1", in_own_transaction),
 ]
 #: Later releases close a site when they install it.
 OPEN_CASES = [case for case in CASES if RELEASES[case.values[0]][0] < "outbox_0022"]

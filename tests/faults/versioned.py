@@ -1,7 +1,8 @@
 """A consumer of versioned events, which 0.4.0 and the current code can both run.
 
-An event's handler fails until the turn in its payload. ``TURN`` is the current turn. ``ACROSS_TYPES`` names the
-method that registers handlers with that option. It is ``no`` for separate versions, and unset for 0.4.0.
+An event's handler fails until the turn in its payload. ``TURN`` is the current turn. ``ACROSS_TYPES`` is ``yes``
+for versions that the types share, ``no`` for separate versions, and unset for 0.4.0. With shared versions, one type has
+a batch handler, so that both kinds of handler meet every stored state.
 """
 
 import os
@@ -34,9 +35,9 @@ def record_effects(events, session):
 
 for event_type in LATEST_TYPES:
     match os.environ.get("ACROSS_TYPES"):
-        case "on":
+        case "yes" if event_type == LATEST_TYPES[0]:
             ledger.on(event_type, order=Order.LATEST, across_types=True)(record_effect)
-        case "on_batch":
+        case "yes":
             ledger.on_batch(event_type, order=Order.LATEST, across_types=True)(record_effects)
         case "no":
             ledger.on(event_type, order=Order.LATEST, across_types=False)(record_effect)

@@ -1,6 +1,5 @@
 """Kept copies with real processes, and with the recording and roles that 0.6.0 has left."""
 
-import subprocess
 import sys
 from contextlib import ExitStack
 
@@ -11,18 +10,14 @@ from outbox.transport.copies import Differences
 from tests.faults.copies.sites import fill_follow_and_repair, log_in, new_database
 from tests.faults.recorded.services import Service
 from tests.faults.test_upgrade import release as release
+from tests.faults.test_upgrade import release_case
 from tests.outbox.recorded_tables.database import connect
+from tests.support import forkserver
 from tests.support.waiting import eventually
 
 pytestmark = pytest.mark.long
 
 STORE = "tests.faults.copies.store:store"
-
-
-@pytest.fixture
-def commit():
-    """Release 0.6.0."""
-    return "99e12181"
 
 
 def test_fill_survives_sigkill_of_both_processes_and_a_flush(new_services, own_valkey, tmp_path):
@@ -57,10 +52,11 @@ def test_fill_survives_sigkill_of_both_processes_and_a_flush(new_services, own_v
         assert "0 missing, 0 extra, 0 different" in store.run("consumer", "resync", STORE, "--yes")
 
 
+@pytest.mark.parametrize("commit", [release_case("99e12181")], ids=["0.6.0"])
 def test_recording_of_0_6_0_is_copied_with_the_roles_of_0_6_0(new_services, own_postgres, release):
     def run_release(database, *command):
-        environment = {"DATABASE_URL": database.url}
-        done = subprocess.run([sys.executable, "-m", *command], cwd=release, env=environment, capture_output=True)
+        options = {"packages": release, "cwd": release, "env": {"DATABASE_URL": database.url}}
+        done = forkserver.run([sys.executable, "-m", *command], capture_output=True, **options)
         assert done.returncode == 0, done.stderr
         return done.stdout
 

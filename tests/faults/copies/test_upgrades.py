@@ -11,9 +11,10 @@ from consumer.copies.phases import Phase
 from outbox.errors import SchemaError
 from outbox.postgres import schema as schemas
 from outbox.transport.copies import Differences
-from tests.faults.test_upgrade import PREVIOUS
+from tests.faults.test_upgrade import PREVIOUS, release_case
 from tests.faults.test_upgrade import release as release
 from tests.outbox.recorded_tables.database import LOSSY_TYPE
+from tests.support.forkserver import Child
 from tests.support.paths import ROOT
 
 pytestmark = pytest.mark.long
@@ -28,7 +29,8 @@ AUDIT = """
     CREATE TRIGGER noted AFTER DELETE ON prices FOR EACH ROW EXECUTE FUNCTION note()
 """
 OLD, NEW = "released", "current"
-from_0_8_0 = pytest.mark.parametrize("commit", ["22e96207"], ids=["0.8.0"])
+from_0_7_0 = pytest.mark.parametrize("commit", [release_case("79d3a988")], ids=["0.7.0"])
+from_0_8_0 = pytest.mark.parametrize("commit", [release_case("22e96207")], ids=["0.8.0"])
 
 
 class OldLoop:
@@ -99,12 +101,6 @@ class Site:
 
 
 @pytest.fixture
-def commit():
-    """Release 0.7.0, unless a test names another."""
-    return "79d3a988"
-
-
-@pytest.fixture
 def services(empty_databases, new_services):
     return new_services(catalog_url=empty_databases(), store_url=empty_databases())
 
@@ -115,7 +111,7 @@ def site(services, release, small_steps):
     command = [sys.executable, "-m", "tests.faults.copies.stepped_release", *arguments]
     environment = os.environ | {"PYTHONPATH": str(ROOT)}  # packages in the working directory take precedence
     pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "text": True}
-    with subprocess.Popen(command, cwd=release, env=environment, **pipes) as process:
+    with Child(command, packages=release, cwd=release, env=environment, **pipes) as process:
         try:
             assert process.stdout.readline().startswith(str(release))
             services.create(rows=ROWS)
@@ -125,6 +121,7 @@ def site(services, release, small_steps):
             process.kill()
 
 
+@from_0_7_0
 def test_filled_copy_needs_no_new_fill_and_learns_its_source(services, site):
     site.fill(relay=OLD, worker=OLD)
     site.follow()
@@ -142,6 +139,7 @@ def test_filled_copy_needs_no_new_fill_and_learns_its_source(services, site):
     assert services.states()[0].outcome.identity
 
 
+@from_0_7_0
 def test_fill_continues_from_the_middle_of_its_comparison(services, site):
     site.deploy(relay=OLD, worker=OLD)
     assert site.until_resync(lambda resync: resync.position > 5).phase is Phase.COMPARING
@@ -152,6 +150,7 @@ def test_fill_continues_from_the_middle_of_its_comparison(services, site):
     assert site.deleted_keys() == []
 
 
+@from_0_7_0
 def test_deleting_resync_continues_from_the_middle_of_its_sweep(services, site):
     site.fill(relay=OLD, worker=OLD)
     site.request_deleting_resync(relay=OLD, worker=OLD)
@@ -165,7 +164,7 @@ def test_deleting_resync_continues_from_the_middle_of_its_sweep(services, site):
     site.follow()
 
 
-@pytest.mark.parametrize("commit", [PREVIOUS])
+@pytest.mark.parametrize("commit", [release_case(PREVIOUS)])
 @pytest.mark.parametrize(("relay", "worker"), [(OLD, NEW), (NEW, OLD)])
 def test_either_side_can_be_upgraded_first(services, site, relay, worker):
     site.fill(relay=relay, worker=worker)
