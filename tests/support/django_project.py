@@ -24,6 +24,12 @@ from django.core.management import execute_from_command_line
 if __name__ == "__main__":
     execute_from_command_line(sys.argv)
 """
+#: Runs manage.py, but prints the arguments and environment of the command that would replace its process.
+_DRY_MANAGE = """
+import json, os, runpy, sys
+os.execve = lambda _, *command: sys.exit(print(json.dumps(command)))
+runpy.run_path(os.path.abspath("manage.py"), run_name="__main__")
+"""
 _SETTINGS = """
 import django
 SECRET_KEY = "test"
@@ -103,13 +109,24 @@ class DjangoProject(ExitStack):
         self.write(f"apps/shop/{name}.py", _IMPORTS + textwrap.dedent(text))
 
     def manage(self, *arguments, check=True):
-        with self._start(arguments, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True) as process:
+        with self.popen(arguments, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True) as process:
             try:
                 output = process.communicate()
             finally:
                 process.kill()  # no effect unless the test timed out
         done = subprocess.CompletedProcess(process.args, process.returncode, *output)
         assert not check or done.returncode == 0, done.stderr + (self.log.read_text() if self.log.exists() else "")
+        return done
+
+    def forward(self, *arguments, check=True):
+        """Like `manage`, for ``outbox`` and ``consumer``. It forks the command instead of starting an interpreter."""
+        (self.folder / "dry_manage.py").write_text(_DRY_MANAGE)
+        options = {"cwd": self.folder, "preload": _PRELOADED, "capture_output": True, "text": True}
+        prepared = forkserver.run([sys.executable, "dry_manage.py", *arguments], env=self.environment, **options)
+        assert prepared.returncode == 0, prepared.stderr
+        command, environment = json.loads(prepared.stdout)
+        done = forkserver.run(command, env=environment, **options)
+        assert not check or done.returncode == 0, done.stderr
         return done
 
     def shell(self, code):
@@ -119,12 +136,13 @@ class DjangoProject(ExitStack):
 
     def start(self, *arguments):
         log = self.enter_context(self.log.open("a"))
-        process = self._start(arguments, stdout=log, stderr=log)
+        process = self.popen(arguments, stdout=log, stderr=log)
         self.callback(process.wait, 60)
         self.callback(process.terminate)
         return process
 
-    def _start(self, arguments, **options):
+    def popen(self, arguments, **options):
+        """Start a command that the caller must end. `options` are those of `subprocess.Popen`."""
         command = [sys.executable, "manage.py", *arguments]
         options |= {"cwd": self.folder, "env": self.environment}
         if not self.is_forked:

@@ -45,7 +45,7 @@ def test_worker_takes_over_or_exits_with_the_command(project, debug):
     if not debug:
         assert project.start("outbox_worker").wait(60) == 1
         assert "run: python manage.py outbox new-epoch\n" in project.log.read_text()
-        project.manage("outbox", "new-epoch", "--yes")
+        project.forward("outbox", "new-epoch", "--yes")
     run_until(project, "after")
 
 

@@ -66,9 +66,13 @@ _TASKS = """
 """
 
 
+@pytest.fixture
+def database_template(django_template):
+    return django_template
+
+
 def _prepare(project):
     project.module("work", _TASKS)  # not a module that the worker discovers
-    project.manage("migrate")
     return project
 
 
@@ -160,7 +164,7 @@ def test_dead_task_is_failed_until_it_is_requeued(site):
     """)
     assert (failed, unserializable, site.effects()) == (["FAILED", 3, True], ["FAILED", 1, True], [])
     assert _signals(site, result_id)[-1] == "task_finished FAILED"
-    site.manage("consumer", "jobs", "requeue", "tasks.default", result_id)
+    site.forward("consumer", "jobs", "requeue", "tasks.default", result_id)
     eventually(lambda: site.effects() == ["flaky"])
     assert site.shell(f"show(framework.default_task_backend.get_result({result_id!r}).status)") == [["SUCCESSFUL"]]
 
@@ -192,7 +196,7 @@ def test_priority_delay_and_cancellation(site):
     assert site.sql("SELECT key FROM effects") == [("5",), ("0",), ("-5",)]
     status = f"result = framework.default_task_backend.get_result({cancelled!r}); show(result.status, result.attempts)"
     assert site.shell(status) == [["READY", 0]]
-    site.manage("consumer", "jobs", "cancel", "tasks.default", cancelled)
+    site.forward("consumer", "jobs", "cancel", "tasks.default", cancelled)
     assert site.shell(status) == [["FAILED", 0]]
 
 
@@ -245,9 +249,9 @@ def test_only_declared_tasks_run(site):
 
 
 @pytest.mark.any_django
-def test_task_takes_effect_once_after_a_crash_and_redis_data_loss(tmp_path, empty_database_url, own_valkey):
+def test_task_takes_effect_once_after_a_crash_and_redis_data_loss(tmp_path, database_url, own_valkey):
     server = own_valkey()
-    with DjangoProject(tmp_path, empty_database_url, server.url, "") as project:
+    with DjangoProject(tmp_path, database_url, server.url, "") as project:
         site = _prepare(project)
         site.start("outbox_worker", "--processes=2")
         [[result_id]] = site.shell("from shop.work import wait_for; show(wait_for.enqueue('crash').id)")
@@ -282,6 +286,7 @@ def test_only_old_successful_results_expire(site):
 def test_sqlite_accepts_tasks_only_in_tests(project):
     project.configure("DATABASES['default'] = {'ENGINE': 'django.db.backends.sqlite3', 'NAME': 'db'}")
     site = _prepare(project)
+    site.manage("migrate")
     site.write(
         "test_shop.py",
         """
@@ -357,7 +362,6 @@ def test_periodic_above_a_django_task_names_the_remedy(project):
 
 
 def test_oversized_argument_is_refused_before_it_is_copied(project):
-    project.manage("migrate")
     project.module("tasks", _TASKS)
     code = """
         from outbox import InvalidEvent

@@ -28,10 +28,14 @@ def outcome(result):
 """
 
 
+@pytest.fixture
+def database_template(django_template):
+    return django_template
+
+
 def _start(project, tasks, *arguments, **options):
     project.configure(f"TASKS['default']['OPTIONS'] |= {options!r}")
     project.module("work", tasks)
-    project.manage("migrate")
     return project.start("outbox_worker", *arguments)
 
 
@@ -80,6 +84,7 @@ def test_one_task_can_have_its_own_options(project, transaction):
 def test_error_with_a_character_that_the_database_lacks(tmp_path, postgres_url, redis_url, prefix, transaction):
     tasks = "@task\ndef fail(): raise ValueError(chr(0x65E5))"
     with encoded_database(postgres_url, "LATIN1") as url, DjangoProject(tmp_path, url, redis_url, prefix) as project:
+        project.manage("migrate")
         _start(project, tasks, TRANSACTION=transaction)
         assert _outcomes(project, "fail.enqueue()") == [["FAILED", 3, ["ValueError"] * 3]]
 
@@ -222,7 +227,7 @@ def test_consumer_task_that_waits_for_its_own_lock_fails_too(project):
 
 
 @pytest.mark.any_django
-def test_second_delivery_of_a_running_task_is_no_attempt(tmp_path, empty_database_url, own_valkey):
+def test_second_delivery_of_a_running_task_is_no_attempt(tmp_path, database_url, own_valkey):
     tasks = """
         @task
         def wait():
@@ -231,7 +236,7 @@ def test_second_delivery_of_a_running_task_is_no_attempt(tmp_path, empty_databas
                 time.sleep(0.01)
     """
     server = own_valkey()
-    with DjangoProject(tmp_path, empty_database_url, server.url, "") as project:
+    with DjangoProject(tmp_path, database_url, server.url, "") as project:
         _start(project, tasks, "--processes=2")
         [[result_id]] = project.shell("from shop.work import wait; show(wait.enqueue().id)")
         eventually((project.folder / "started").exists)
@@ -348,9 +353,7 @@ def test_refused_bookkeeping_is_no_attempt(project, transaction):
 
 
 @pytest.mark.any_django
-def test_task_without_a_transaction_runs_again_after_a_crash_and_redis_data_loss(
-    tmp_path, empty_database_url, own_valkey
-):
+def test_task_without_a_transaction_runs_again_after_a_crash_and_redis_data_loss(tmp_path, database_url, own_valkey):
     tasks = """
         @task(takes_context=True)
         def crash(context):
@@ -361,7 +364,7 @@ def test_task_without_a_transaction_runs_again_after_a_crash_and_redis_data_loss
                 os._exit(9)
     """
     server = own_valkey()
-    with DjangoProject(tmp_path, empty_database_url, server.url, "") as project:
+    with DjangoProject(tmp_path, database_url, server.url, "") as project:
         _start(project, tasks, "--processes=2", TRANSACTION=False)
         [[result_id]] = project.shell("from shop.work import crash; show(crash.enqueue().id)")
         eventually(lambda: project.effects() == ["1"])
@@ -452,7 +455,7 @@ def test_receiver_sees_the_exception_and_its_writes_commit(project, transaction)
     _start(project, tasks, TRANSACTION=transaction)
     [[_, waiting]] = project.shell("from shop.work import *; show(broken.enqueue().id, given_up.enqueue().id)")
     eventually(lambda: project.effects() == ["FAILED LookupError"])
-    project.manage("consumer", "give-up", "tasks.default", "--id", waiting, "--yes")
+    project.forward("consumer", "give-up", "tasks.default", "--id", waiting, "--yes")
     eventually(lambda: project.effects() == ["FAILED LookupError", "FAILED OutboxError"])
 
 
@@ -470,6 +473,7 @@ def test_worker_assumes_the_role_of_the_alias(project, transaction):
     project.callback(project.sql, f'DROP OWNED BY "{owner} owner"; DROP ROLE {owner}, "{owner} owner"')
     login = {"user": owner, "password": "secret", "assume_role": f"{owner} owner"}
     project.configure(f"DATABASES['default']['OPTIONS'] |= {login!r}")
+    project.manage("migrate")
     _start(project, "@task\ndef note(): write('ran')", TRANSACTION=transaction)
     assert _outcomes(project, "note.enqueue()") == [["SUCCESSFUL", 1, []]]
 
@@ -479,7 +483,7 @@ def test_pooler_that_refuses_the_role_option_still_works(project, own_bouncer):
     _use_port(project, own_bouncer(project.database_url, pool_mode="session", pool_size=20).port)
     project.configure(f"DATABASES['default']['OPTIONS']['assume_role'] = {project.sql('SELECT user')[0][0]!r}")
     project.manage("migrate")
-    assert project.manage("outbox", "queues", check=False).returncode == 0
+    assert project.forward("outbox", "queues", check=False).returncode == 0
 
 
 _ROUTER = """

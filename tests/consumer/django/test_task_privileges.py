@@ -45,7 +45,7 @@ def test_first_installation_is_closed(project, site, has_migrations):
 
     assert accessible(site, anon) | accessible(site, assumed) == set()
     enqueue_as(project, application)
-    project.manage("outbox", "migrate", "--keep", assumed)
+    project.forward("outbox", "migrate", "--keep", assumed)
     enqueue_as(project, assumed)
     assert accessible(site, anon) == set()
 
@@ -74,7 +74,7 @@ def test_upgrade_waits_for_the_choices(project, site):
     assert refused.returncode != 0
     assert f"give {anon}, {assumed} access" in refused.stderr
     for package in "outbox", "consumer":
-        project.manage(package, "migrate", "--keep", assumed, "--revoke", anon)
+        project.forward(package, "migrate", "--keep", assumed, "--revoke", anon)
     project.manage("migrate")
     assert accessible(site, anon) == set()
     enqueue_as(project, assumed)
