@@ -2,13 +2,13 @@
 
 import json
 import os
-import subprocess
 import sys
 
 import psycopg
 import pytest
 
 from outbox.postgres import schema
+from tests.support import forkserver
 from tests.support.paths import ROOT
 
 #: The recorded tables have each kind of trigger. The objects of the last group are the application's.
@@ -48,7 +48,7 @@ def test_autogenerate_changes_only_the_applications_objects(empty_database_url, 
 
     command = [sys.executable, "-m", "tests.addons.autogenerate", name]
     environment = os.environ | {"DATABASE_URL": empty_database_url}
-    done = subprocess.run(command, cwd=ROOT, env=environment, capture_output=True, text=True)
+    done = forkserver.run(command, cwd=ROOT, env=environment, capture_output=True, text=True)
 
     assert done.returncode == 0, done.stderr
     assert sorted(json.loads(done.stdout)) == [

@@ -2,7 +2,6 @@
 
 import json
 import subprocess
-import sys
 import uuid
 from contextlib import ExitStack
 from functools import cache
@@ -101,10 +100,8 @@ def sites(tmp_path_factory, new_database_url, redis_url):
             project = DjangoProject(tmp_path_factory.mktemp(addon), new_database_url(), redis_url, uuid.uuid4().hex)
             cleanup.enter_context(project)
             install(project, addon, redis_url)
-            process = subprocess.Popen(
-                [sys.executable, "manage.py", "shell", "-v0", "-c", "import tests.addons.django_site as s; s.main()"],
-                cwd=project.folder,
-                env=project.environment,
+            process = project.popen(
+                ["shell", "-v0", "-c", "import tests.addons.django_site as s; s.main()"],
                 stdin=subprocess.PIPE,
                 stdout=subprocess.PIPE,
                 stderr=cleanup.enter_context(project.log.open("a")),

@@ -18,6 +18,7 @@ from tests.support.waiting import eventually
 SENTRY = """
 import json, logging, sentry_sdk
 from sentry_sdk.integrations.logging import LoggingIntegration
+from sentry_sdk.integrations.modules import ModulesIntegration
 
 class FileTransport(sentry_sdk.Transport):
     def capture_envelope(self, envelope):
@@ -28,6 +29,9 @@ class FileTransport(sentry_sdk.Transport):
 sentry_sdk.init(
     dsn="", transport=FileTransport(), spotlight=False, release="1", server_name="shop",
     auto_enabling_integrations=False, integrations=[LoggingIntegration(event_level=logging.ERROR)],
+    # These parts of a report are costly, and do not come from its scope.
+    data_collection={"stack_frame_variables": False, "frame_context_lines": 0},
+    disabled_integrations=[ModulesIntegration()],
 )
 sentry_sdk.set_tag("service", "shop")
 
@@ -112,7 +116,7 @@ def reports_by_call(folder):
 
 
 def assert_each_has_only_its_own_call(folder, names):
-    eventually(lambda: names <= reports_by_call(folder).keys())
+    eventually(lambda: names <= reports_by_call(folder).keys(), poll_seconds=0.2)
     traces = []
     for name, reports in reports_by_call(folder).items():
         traces.append(reports[0]["contexts"]["trace"]["trace_id"])
@@ -140,7 +144,7 @@ def test_every_kind_of_call(site, style, concurrency):  # noqa: F811 - the fixtu
                 record(connection, Job(queue="q", type=kind, payload={"key": key}))
     site.run("outbox", "relay")
     site.run("consumer", "run", "shop:wallet", "shop:tasks", "--concurrency", concurrency)
-    eventually(lambda: sum(name.startswith("tick_") for name in reports_by_call(site.folder)) >= 2)
+    eventually(lambda: sum(name.startswith("tick_") for name in reports_by_call(site.folder)) >= 2, poll_seconds=0.2)
     kinds = ("single", "batch", "hook", "dead_single", "dead_batch", "task", "direct")
     assert_each_has_only_its_own_call(site.folder, {f"{kind}_{key}" for kind in kinds for key in "ab"})
 
