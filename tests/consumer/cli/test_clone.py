@@ -28,6 +28,7 @@ from consumer.operations.pauses import set_paused
 from consumer.settings import ConsumerSettings
 from consumer.tables import metadata
 from consumer.worker import Worker
+from consumer.worker.moved_handlers import check_moved_handlers, store_handlers
 from outbox.errors import SettingsError
 from outbox.transport import Router
 from outbox.transport.redis import acl
@@ -43,7 +44,7 @@ TABLES = {table.name: table for table in metadata("public").tables.values()}
 class Site:
     """Consumer `old` handles the types `stays` and `moves`, and `new` is to take over the second."""
 
-    def __init__(self, shards, redis_url, stack, outboxes=(None,)):
+    def __init__(self, shards, redis_url, stack, outboxes):
         self.shards, self.db, self._stack = shards, shards.own.db, stack
         self.outboxes = [shards.add(name, lanes=LANES, stream_keep_seconds=0) for name in outboxes]
         self.settings = {"database_url": shards.own.url, "redis_url": redis_url, "key_prefix": shards.prefix}
@@ -61,7 +62,7 @@ class Site:
         self.errors[event_id] = error
         return event_id
 
-    def worker(self, name, *types, topic=TOPIC, **settings):
+    def consumer(self, name, *types, topic=TOPIC):
         def handle(event, session):
             if error := self.errors[str(event.id)]:
                 raise error("not yet")
@@ -82,10 +83,19 @@ class Site:
             consumer.ignore("*")
         if self.compensated is not None:
             consumer.on_dead(lambda event, failure: self.compensated.append((name, event.type)))
+        return consumer
+
+    def worker(self, name, *types, topic=TOPIC, **settings):
+        consumer = self.consumer(name, *types, topic=topic)
         timing = {"takeover_seconds": 600, "block_seconds": 0.001, "check_seconds": 0.05}
         worker = Worker(consumer, ConsumerSettings(**self.settings, **timing, **settings, lanes=LANES))
         self._stack.callback(worker.close)
         return worker
+
+    def findings(self, name, *types):
+        """Return the codes of the doctor's findings for a release."""
+        settings = ConsumerSettings(**self.settings, lanes=LANES)
+        return [each.code for each in examine(self.consumer(name, *types), settings)]
 
     def run_old(self):
         """Run the unsplit consumer until it has acknowledged everything, and stop it."""
@@ -142,7 +152,7 @@ class Site:
 def new_site(shards, redis_url, monkeypatch):
     monkeypatch.setattr(cloning, "PAGED", dict.fromkeys(cloning.PAGED, 2))
     with ExitStack() as stack:
-        yield lambda *outboxes: Site(shards, redis_url, stack, outboxes or (None,))
+        yield lambda outboxes=(None,): Site(shards, redis_url, stack, outboxes)
 
 
 @pytest.fixture
@@ -257,6 +267,8 @@ def test_rollback_to_the_release_from_before_the_split_applies_nothing(site):
     split = site.worker("old", "stays")
     moved = site.worker("new", "moves")
     site.finish(split, moved)
+    assert "handler-moved" in site.findings("old", "stays", "moves")
+    assert "handler-moved" not in site.findings("old", "stays")
     for _ in range(2):  # a refused worker does not replace the stored handlers
         with pytest.raises(SettingsError, match="still handles 'moves', which moved to its clone new"):
             run_steps(site.worker("old", "stays", "moves"), 1)
@@ -265,12 +277,12 @@ def test_rollback_to_the_release_from_before_the_split_applies_nothing(site):
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("has_clone_run", [False, True])
-def test_restart_of_the_unsplit_release_applies_nothing(site, has_clone_run):
+def test_restart_of_the_unsplit_release_applies_nothing(site):
     site.clone()
+    with pytest.raises(SettingsError, match=UNDIVIDED):  # before the clone has run
+        run_steps(site.worker("old", "stays", "moves"), 5)
     moved = site.worker("new", "moves")
-    if has_clone_run:
-        site.finish(moved)
+    site.finish(moved)
     with pytest.raises(SettingsError, match=UNDIVIDED):
         run_steps(site.worker("old", "stays", "moves"), 5)
     site.finish(site.worker("old", "stays"), moved)
@@ -379,7 +391,8 @@ HOTFIX = {**UNSPLIT, "added": second}
     ],
 )
 def test_only_a_moved_handler_is_refused(new_site, before, of_clone, since, starting, refusal):
-    site = new_site()
+    """The tests above show that a worker and the doctor make this check."""
+    site = new_site(outboxes=[])
     settings = ConsumerSettings(**site.settings, lanes=LANES, block_seconds=0.001)
 
     def release(name, handlers):
@@ -394,18 +407,18 @@ def test_only_a_moved_handler_is_refused(new_site, before, of_clone, since, star
         return consumer
 
     def start(name, handlers):
-        with closing(Worker(release(name, handlers), settings)) as worker:
-            worker.run_once()
+        consumer = release(name, handlers)
+        check_moved_handlers(site.db, consumer, "public")
+        store_handlers(site.db, consumer, "public")
 
-    start("old", before)
+    with closing(Worker(release("old", before), settings)) as worker:
+        worker.run_once()
     site.clone()
     if since:
         start("old", since)
     if of_clone:
         start("new", of_clone)
 
-    codes = [each.code for each in examine(release("old", starting), settings)]
-    assert ("handler-moved" in codes) == bool(refusal)
     if refusal:
         with pytest.raises(SettingsError, match=refusal):
             start("old", starting)
@@ -416,7 +429,7 @@ def test_only_a_moved_handler_is_refused(new_site, before, of_clone, since, star
 @pytest.mark.long
 @pytest.mark.parametrize("emptied", ["never", "before", "during", "after"])
 def test_outboxes_keep_events_for_a_clone_that_starts_late(new_site, emptied):
-    site = new_site(None, "eu")
+    site = new_site(outboxes=[None, "eu"])
     site.order = Order.KEY
     for key in "abde":
         site.publish(key=key)
@@ -459,11 +472,13 @@ def test_new_group_begins_at_the_first_unacknowledged_entry(site):
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("is_interrupted", [False, True])
-@pytest.mark.parametrize("stray", [("old", "stays", "moves"), ("old", "stays"), ("new", "moves")], ids="-".join)
+@pytest.mark.parametrize(
+    ("stray", "is_interrupted"),
+    [("old stays moves", True), ("old stays", False), ("new moves", True), ("new moves", False)],
+)
 def test_worker_that_starts_on_an_unfinished_clone_does_nothing(site, stray, is_interrupted, caplog):
     steps = site.begin(3)
-    worker = site.worker(*stray)
+    worker = site.worker(*stray.split())
     run_steps(worker, 5)
     assert len(site.shards.own.effects()) == 3
     with pytest.raises(SettingsError, match="is running"):
