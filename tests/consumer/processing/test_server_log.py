@@ -2,7 +2,6 @@
 
 import asyncio
 import re
-import subprocess
 import sys
 from base64 import b64encode
 from contextlib import suppress
@@ -16,13 +15,17 @@ from consumer import Consumer, Execute, Order, Reject
 from outbox import Event, record, record_async
 from outbox.errors import OutboxError
 from outbox.postgres import schema
+from pytest_outbox import new_database, started
 from tests.consumer.processing.application import ASYNC_DRIVERS, SYNC_DRIVERS, Application, processor
+from tests.support import forkserver
 from tests.support.bank import ADD_NOTE, Bank, delivery
+from tests.support.cached_postgres import CachedPostgres
 from tests.support.django_project import DjangoProject
 from tests.support.drivers import EVERY_KIND, dialect, django_connection, run_on
+from tests.support.versions import MATRIX_POSTGRES
 from tests.support.waiting import eventually
 
-pytestmark = pytest.mark.long
+pytestmark = [pytest.mark.long, pytest.mark.xdist_group("server log")]
 
 SECRET = "S3cr3t-S3cr3t"
 _JSON = f'"{SECRET}"'.encode()
@@ -37,9 +40,10 @@ class Site:
 
     def __init__(self, server, bank):
         self.bank = bank
-        self.url = server.url
+        self.url = bank.url
         self.port = server.port
         self.log = server.data_dir / "server.log"
+        self.log.write_text("")  # of earlier tests
         self.execute = bank.connection.execute
         self.execute(f"CREATE FUNCTION refuse() RETURNS trigger LANGUAGE plpgsql AS $$BEGIN RAISE '{_REFUSAL}'; END$$")
 
@@ -57,12 +61,23 @@ class Site:
         return any(form in text for form in _FORMS)
 
 
+@pytest.fixture(scope="module")
+def server():
+    with started(CachedPostgres, binaries=MATRIX_POSTGRES, settings={"fsync": "off"}) as running:
+        yield running
+
+
+@pytest.fixture(scope="module")
+def template(server):
+    with new_database(server.url) as url:
+        schema.upgrade(url, "outbox")
+        schema.upgrade(url, "consumer")
+        yield sa.make_url(url).database
+
+
 @pytest.fixture
-def site(own_postgres):
-    server = own_postgres()
-    schema.upgrade(server.url, "outbox")
-    schema.upgrade(server.url, "consumer")
-    with Bank(server.url) as bank:
+def site(server, template):
+    with new_database(server.url, template=template) as url, Bank(url) as bank:
         yield Site(server, bank)
 
 
@@ -116,7 +131,7 @@ def test_recorded_events_reach_the_server_log_only_with_psycopg2(site):
         assert site.has_logged_secret() == kind.endswith("psycopg2"), kind
 
     options = {"host": "127.0.0.1", "port": site.port, "user": "postgres", "server_side_binding": True}
-    with django_connection("postgresql", "postgres", options) as connection:
+    with django_connection("postgresql", sa.make_url(site.url).database, options) as connection:
         connection.set_autocommit(False)
         with pytest.raises(psycopg.errors.RaiseException):
             record(connection, Event(topic="bank", type="e", payload=SECRET))
@@ -183,7 +198,7 @@ def test_rows_of_a_recorded_table_stay_out_of_the_server_log(site):
     assert not site.has_logged_secret()
 
     command = [sys.executable, "-m", "outbox", "record-rows", "notes", "--yes"]
-    subprocess.run(command, env={"DATABASE_URL": site.url}, capture_output=True, timeout=60)
+    forkserver.run(command, env={"DATABASE_URL": site.url}, capture_output=True, timeout=60)
     assert not site.has_logged_secret()
 
 
