@@ -6,7 +6,7 @@ import sys
 import pytest
 
 _PROGRAM = """
-import sys
+import os, sys
 from sqlalchemy import create_engine
 from sqlalchemy.orm import Session
 
@@ -30,23 +30,27 @@ own.on("placed")(lambda event, session: None)
 jobs = Consumer("jobs", queues=["mail"])
 jobs.job("send")(lambda job: None)
 settings = ConsumerSettings(database_url="postgresql:///unused?host=/nonexistent", redis_url="unix:///nonexistent")
-for _ in range(3):
-    print(count() - before)
-    eval(sys.argv[1])
+for expression in sys.argv[1:]:  # listeners cannot be removed, so each expression needs a process
+    if not os.fork():
+        for _ in range(3):
+            print(count() - before, end=" ")
+            eval(expression)
+        print(flush=True)
+        os._exit(0)
+    os.wait()
 """
+#: The number of listeners that each expression adds.
+_ADDED = {
+    "Worker(own, settings), Worker(shop, settings)": 6,
+    "Worker(own, settings)": 6,
+    "Rehearsal(shop)": 6,
+    "BackgroundServices(jobs, shop)": 6,
+    "Worker(jobs, settings), BackgroundServices(shop, enabled=False), BackgroundServices()": 0,
+}
 
 
 @pytest.mark.long
-@pytest.mark.parametrize(
-    ("expression", "added"),
-    [
-        ("Worker(own, settings), Worker(shop, settings)", "6"),
-        ("Worker(own, settings)", "6"),
-        ("Rehearsal(shop)", "6"),
-        ("BackgroundServices(jobs, shop)", "6"),
-        ("Worker(jobs, settings), BackgroundServices(shop, enabled=False), BackgroundServices()", "0"),
-    ],
-)
-def test_listeners_are_installed_on_first_need(expression: str, added: str) -> None:
-    done = subprocess.run([sys.executable, "-c", _PROGRAM, expression], capture_output=True, text=True)
-    assert done.stdout.split() == ["0", added, added], done.stderr
+def test_listeners_are_installed_on_first_need() -> None:
+    done = subprocess.run([sys.executable, "-c", _PROGRAM, *_ADDED], capture_output=True, text=True)
+    counts = dict(zip(_ADDED, map(str.strip, done.stdout.splitlines()), strict=False))
+    assert counts == {expression: f"0 {added} {added}" for expression, added in _ADDED.items()}, done.stderr
