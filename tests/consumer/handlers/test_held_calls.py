@@ -20,6 +20,11 @@ from outbox.envelope import decode_json
 from tests.support.drivers import dialect
 
 REFUSED = "refused"
+TABLES = """
+    CREATE TABLE orders (
+        id int PRIMARY KEY, state text CHECK (state <> 'refused'), parent int REFERENCES orders INITIALLY DEFERRED
+    )
+"""
 
 
 @registry().mapped
@@ -31,34 +36,31 @@ class Order:
 
 @pytest.fixture
 def shared_tables():
-    return """
-        CREATE TABLE orders (
-            id int PRIMARY KEY, state text CHECK (state <> 'refused'), parent int REFERENCES orders INITIALLY DEFERRED
-        )
-    """
+    return TABLES
 
 
 class Shop:
     """A site with one order and one task. A request performs steps, which are this class's methods."""
 
-    def __init__(self, url, connection, has_extension=True, app=None):
+    def __init__(self, url, connection, has_extension=True, app=None, poolclass=sa.NullPool):
         self._connection = connection
-        connection.execute("INSERT INTO orders VALUES (1, 'paid')")
+        self.reset()
         self.app = app or flask.Flask("shop")
         if has_extension:
             self.app.config["SQLALCHEMY_DATABASE_URI"] = dialect(url)
-            database = flask_sqlalchemy.SQLAlchemy(self.app, engine_options={"poolclass": sa.NullPool})
+            database = flask_sqlalchemy.SQLAlchemy(self.app, engine_options={"poolclass": poolclass})
             self.database = database
             self.session = database.session
         else:
-            database = self.session = scoped_session(
-                sessionmaker(sa.create_engine(dialect(url), poolclass=sa.NullPool))
-            )
+            database = self.session = scoped_session(sessionmaker(sa.create_engine(dialect(url), poolclass=poolclass)))
             self.app.teardown_request(lambda _: self.session.remove())
-        self.ran = []
         consumer = Consumer("shop", queues=["work"], database=database)
         self.refund = consumer.task(type="refund")(lambda label: self.ran.append(label))
         self.app.add_url_rule("/<steps>", view_func=self.perform)
+
+    def reset(self):
+        self.ran = []
+        self._connection.execute("DELETE FROM outbox; DELETE FROM orders; INSERT INTO orders VALUES (1, 'paid')")
 
     def request(self, steps):
         """Return the response's status, or `REFUSED` if the request fails because it has dropped a call."""
@@ -161,6 +163,19 @@ def shop(database_url, db):
     return Shop(database_url, db)
 
 
+@pytest.fixture(scope="module")
+def pooled_shops(new_database_url):
+    """A site with and one without the extension. `CASES` share them, because connecting costs more than a case."""
+    url = new_database_url()
+    with psycopg.connect(url, autocommit=True) as connection:
+        connection.execute(TABLES)
+        shops = {each: Shop(url, connection, has_extension=each, poolclass=sa.QueuePool) for each in (True, False)}
+        yield shops
+    for shop in shops.values():
+        with shop.app.app_context():
+            shop.session.get_bind().dispose()
+
+
 #: The steps of a request, its status, and the numbers of the steps whose calls are made. A "!" catches an error.
 CASES = [
     ("read delay change commit", 200, [1]),
@@ -239,8 +254,9 @@ CASES = [
 @pytest.mark.parametrize(
     "mode", ["extension", *(pytest.param(each, marks=pytest.mark.long) for each in ("scoped session", "eager"))]
 )
-def test_call_shares_the_fate_of_the_requests_writes(database_url, db, mode, steps, status, calls):
-    shop = Shop(database_url, db, has_extension=mode != "scoped session")
+def test_call_shares_the_fate_of_the_requests_writes(pooled_shops, mode, steps, status, calls):
+    shop = pooled_shops[mode != "scoped session"]
+    shop.reset()
     with eager() if mode == "eager" else nullcontext():
         assert shop.request(steps) == status
     assert shop.calls() == calls
