@@ -193,7 +193,8 @@ def test_call_made_during_the_run_is_kept(site):
 
 
 @pytest.mark.long
-def test_retry_is_replaced_by_a_waiting_call(site):
+def test_retry_is_replaced_by_a_waiting_call(site, monkeypatch):
+    monkeypatch.setattr("consumer.ledger.admission._RECHECK", timedelta(seconds=0.1))
     later = []
 
     def fail_once(number):

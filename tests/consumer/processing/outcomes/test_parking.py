@@ -82,8 +82,9 @@ def test_unknown_type_is_dead_lettered_after_the_grace_period(database: Database
 
 @pytest.mark.long
 def test_unknown_type_is_logged_once(
-    database: Database, engine: sqlalchemy.Engine, caplog: pytest.LogCaptureFixture
+    database: Database, engine: sqlalchemy.Engine, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    monkeypatch.setattr("consumer.processing.failures.reporting._MAX_UNKNOWN_TYPES", 10)
     processor = Processor(wallet(), engine)
     assert processor.process(deliveries(entry("B"), entry(), entry("B"), entry("C"))) == [
         PARKED,
@@ -96,7 +97,7 @@ def test_unknown_type_is_logged_once(
     assert "'B'" in first
     assert "import" in first
     assert "'C'" in second
-    processor.process(deliveries(*(entry(f"type {n}") for n in range(1000)), first=7))  # arbitrary types
+    processor.process(deliveries(*(entry(f"type {n}") for n in range(10)), first=7))  # arbitrary types
     caplog.clear()
     processor.process(deliveries(entry("D"), first=6))
     assert not caplog.records
