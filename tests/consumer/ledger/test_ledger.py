@@ -33,6 +33,11 @@ KEY = Entity(TOPIC, "", "A")
 OURS, THEIRS = Ledger("ours"), Ledger("theirs")
 
 
+@pytest.fixture
+def shared_tables() -> str:
+    return ""
+
+
 def event(version: int, kind: str = "credited") -> tuple[Delivery, Envelope[object]]:
     found = Envelope(uuid7(), TOPIC, kind, b"{}", {}, "A", version)
     return Delivery(TOPIC, f"{version}-0", {b"id": str(found.id).encode(), b"data": b"{}"}), found

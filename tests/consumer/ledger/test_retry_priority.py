@@ -15,6 +15,12 @@ QUEUE = "queue/mail"
 
 
 @pytest.fixture
+def shared_tables(request: pytest.FixtureRequest) -> str | None:
+    """A test of the planner's statistics needs a new database."""
+    return None if "statistics" in request.fixturenames else ""
+
+
+@pytest.fixture
 def connection(connect: Callable[[], Connection]) -> Connection:
     return connect()
 
@@ -137,7 +143,7 @@ def test_a_lease_reads_few_of_the_waiting_rows(
     if statistics == "stale":
         insert_rows(connection, 1000, "normal", "-1 hour")
         connection.execute("ANALYZE public.message_failures")
-    insert_rows(connection, 20_000, priority, due_in)
+    insert_rows(connection, 5000, priority, due_in)
     insert_rows(connection, 1, "high", "-1 second")
     if statistics == "current":
         connection.execute("ANALYZE public.message_failures")

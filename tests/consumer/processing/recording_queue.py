@@ -77,9 +77,13 @@ def queue() -> RecordingQueue:
 
 
 @pytest.fixture
+def shared_tables() -> str:
+    return "CREATE TABLE public.sent (id uuid)"
+
+
+@pytest.fixture
 def db(database_url: str) -> Iterator[psycopg.Connection[Any]]:
     with psycopg.connect(database_url, autocommit=True) as connection:
-        connection.execute("CREATE TABLE public.sent (id uuid)")
         yield connection
 
 

@@ -24,6 +24,7 @@ from outbox.transport import Settled
 from tests.consumer.processing.recording_queue import RecordingQueue, drain, mailer, outcome, put_in_ledger
 from tests.consumer.processing.recording_queue import db as db
 from tests.consumer.processing.recording_queue import queue as queue
+from tests.consumer.processing.recording_queue import shared_tables as shared_tables
 from tests.consumer.processing.recording_queue import start as start
 from tests.support.waiting import eventually
 
