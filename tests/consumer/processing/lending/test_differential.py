@@ -1,6 +1,6 @@
 """Random programs have the same effects in a handler that fails once as in a direct call, or fail by name.
 
-Run with ``-rP`` to see the share that fails by name. To repeat one seed, add its range to `SEEDS`.
+Run with ``-rP`` to see the share that fails by name. To repeat one seed, add its range to the result of `cases`.
 """
 
 import sys
@@ -15,22 +15,26 @@ from tests.support.paths import ROOT
 
 pytestmark = pytest.mark.filterwarnings("ignore::sqlalchemy.exc.SAWarning")  # programs misuse failed sessions
 
-SEEDS = [
-    pytest.param(range(6, 42), marks=pytest.mark.long, id="some"),
-    pytest.param(range(42, 1000), marks=pytest.mark.extended, id="many"),
-]
+SEEDS_PER_DRIVER = 18
 
 
-@pytest.mark.long
-@pytest.mark.parametrize("seeds", [pytest.param(range(6), id="few"), *SEEDS])
-@pytest.mark.parametrize("driver", ["psycopg", "psycopg2", "psycopg_async", "asyncpg"])
+def cases(*drivers):
+    """In CI, each driver runs other programs. The extended cases run all programs on each."""
+    found = []
+    for number, driver in enumerate(drivers):
+        own = range(number * SEEDS_PER_DRIVER, (number + 1) * SEEDS_PER_DRIVER)
+        found.append(pytest.param(driver, own, marks=pytest.mark.long, id=f"{driver}-some"))
+        found.append(pytest.param(driver, range(1000), marks=pytest.mark.extended, id=f"{driver}-many"))
+    return pytest.mark.parametrize(("driver", "seeds"), found)
+
+
+@cases("psycopg", "psycopg2", "psycopg_async", "asyncpg")
 def test_sqlalchemy(bank, driver, seeds):
     with closing(SqlalchemyApplication(bank.url, driver)) as application:
         compare(bank, application, seeds)
 
 
-@pytest.mark.parametrize("seeds", SEEDS)
-@pytest.mark.parametrize("driver", ["psycopg", "psycopg2"])
+@cases("psycopg", "psycopg2")
 def test_django(database_url, driver, seeds):
     arguments = [database_url, driver, str(seeds.start), str(seeds.stop)]
     forkserver.run(
