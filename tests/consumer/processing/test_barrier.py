@@ -7,7 +7,7 @@ import time
 from collections import Counter
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import ExitStack, closing
+from contextlib import ExitStack, closing, contextmanager
 from typing import Any
 
 import psycopg
@@ -41,6 +41,8 @@ from tests.support.waiting import eventually
 from tests.support.wal import BARRIER, LAZY_WAL, crash, wal_writer_suspended
 from tests.support.wallet import Database, deliveries, entry, wallet
 
+pytestmark = pytest.mark.xdist_group("barrier")
+
 direct_and_pooled = pytest.mark.parametrize("system", ["direct", "pooled"], indirect=True)
 pooled = pytest.mark.parametrize("system", ["pooled"], indirect=True)
 
@@ -64,6 +66,7 @@ class System:
         self.server, self.url, self._stack = server, server.url, stack
         self._redis_url, self._prefix, self._stream = redis_url, prefix, f"{prefix}{{payments}}"
         self._redis: Any = stack.enter_context(redis.Redis.from_url(redis_url))
+        self._connections: dict[int, psycopg.Connection[Any]] = {}  # by the server's process ID
         self._ids = [str(uuid7()) for _ in range(11)]
         self.calls: list[int] = []
         self.lost: list[int] = []
@@ -96,9 +99,12 @@ class System:
         self._stack.enter_context(wal_writer_suspended(self.server))
 
     def query(self, statement: str) -> list[Any]:
-        with psycopg.connect(self.server.url, autocommit=True) as connection:
-            cursor = connection.execute(statement)
-            return [row[0] for row in cursor] if cursor.description else []
+        """Run a statement on a connection that lasts as long as the server's process."""
+        if self.server.pid not in self._connections:
+            connection = psycopg.connect(self.server.url, autocommit=True, prepare_threshold=None)
+            self._connections[self.server.pid] = self._stack.enter_context(closing(connection))
+        cursor = self._connections[self.server.pid].execute(statement)
+        return [row[0] for row in cursor] if cursor.description else []
 
     def effects(self) -> list[int]:
         return self.query("SELECT number FROM effects ORDER BY id")
@@ -123,10 +129,16 @@ def process_group(worker: Worker) -> Counter[Outcome]:
     return eventually(worker.run_once, ignoring=(DatabaseUnavailable,))
 
 
-@pytest.fixture(scope="module")
-def server() -> Iterator[PostgresServer]:
+@contextmanager
+def consumer_server() -> Iterator[PostgresServer]:
     with started(CachedPostgres, settings=LAZY_WAL | {"shared_buffers": "16MB"}) as running:
         create_tables(running)
+        yield running
+
+
+@pytest.fixture(scope="module")
+def server() -> Iterator[PostgresServer]:
+    with consumer_server() as running:
         yield running
 
 

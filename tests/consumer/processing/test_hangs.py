@@ -23,7 +23,7 @@ from tests.support.waiting import eventually
 from tests.support.watchdog import questions as questions
 
 ADD_EFFECT = text("INSERT INTO effects (number) VALUES (:n)")
-pytestmark = pytest.mark.long
+pytestmark = [pytest.mark.long, pytest.mark.xdist_group("hangs")]
 #: psycopg prepares a statement in its sixth execution, and asyncpg in its first.
 each_preparing_execution = pytest.mark.parametrize(
     ("system", "execution"), [("own", 6), ("psycopg", 6), ("asyncpg", 1)], indirect=["system"]

@@ -18,11 +18,13 @@ from consumer.processing.outcomes import APPLIED, DEAD, RETRY
 from consumer.worker.restores.checkpoints import Checkpointer
 from outbox.embedded import PostgresServer
 from outbox.errors import DatabaseUnavailable
-from tests.consumer.processing.test_barrier import System, create_tables, process_group
+from tests.consumer.processing.test_barrier import System, consumer_server, process_group
 from tests.consumer.processing.test_barrier import server as server
 from tests.support.committing_service import DRIVERS, CommittingService
 from tests.support.proxy import Proxy, When, port_of, through
 from tests.support.wal import wal_writer_suspended
+
+pytestmark = pytest.mark.xdist_group("lending faults")
 
 ADD_EFFECT = text("INSERT INTO effects (number) VALUES (:n)")
 DISCONNECT = text("SELECT pg_terminate_backend(pg_backend_pid())")
@@ -289,10 +291,10 @@ def test_a_handler_that_always_loses_its_connection_uses_no_attempt(system: Join
     assert (system.effects(), system.query("SELECT attempts FROM message_failures")) == ([1, 3], [0])
 
 
-@pytest.fixture
-def other_server(own_postgres: Callable[..., PostgresServer]) -> PostgresServer:
-    create_tables(made := own_postgres())
-    return made
+@pytest.fixture(scope="module")
+def other_server() -> Iterator[PostgresServer]:
+    with consumer_server() as running:
+        yield running
 
 
 @pytest.mark.core
