@@ -41,6 +41,7 @@ class Shop:
         self.consumer.on("placed", raw=True)(self.handle)
         self.consumer.on("limited", raw=True, timeout_seconds=0.5)(self.handle)
         self.consumer.on("limited_async", timeout_seconds=0.5)(self.handle_async)
+        self.db = psycopg.connect(database_url, autocommit=True)
         self.query("CREATE TABLE sales AS SELECT gen_random_uuid() AS id LIMIT 0")
 
     def handle(self, event: Envelope, connection: psycopg.Connection[Any]) -> None:
@@ -57,12 +58,11 @@ class Shop:
         return BackgroundServices(self.consumer, settings=ConsumerSettings(**self.urls | fast | settings))
 
     def order(self, kind: str = "placed") -> None:
-        with psycopg.connect(self.urls["database_url"]) as connection:
-            record(connection, Event(topic="orders", type=kind, key="1", payload={}))
+        with self.db.transaction():
+            record(self.db, Event(topic="orders", type=kind, key="1", payload={}))
 
     def query(self, statement: Any) -> int:
-        with psycopg.connect(self.urls["database_url"]) as connection:
-            return connection.execute(statement).rowcount
+        return self.db.execute(statement).rowcount
 
     def sales(self) -> int:
         return self.query("SELECT FROM sales")
@@ -73,6 +73,7 @@ def shop(database_url: str, redis_url: str, prefix: str) -> Iterator[Shop]:
     made = Shop(database_url, redis_url, prefix)
     yield made
     made.gate.set()
+    made.db.close()
     eventually(lambda: not service_threads())
 
 

@@ -36,6 +36,7 @@ class SharedTopics:
         self.redis_url, self.prefix, self._stack = redis_url, prefix, stack
         self.environment = {"DATABASE_URL": self.urls[None], "REDIS_URL": redis_url, "OUTBOX_KEY_PREFIX": prefix}
         self._running: list[Relay | Worker] = []
+        self._connections: dict[str, psycopg.Connection[Any]] = {}  # by URL; they stay open because conditions poll
 
     def settings(self, name: str | None, **options: Any) -> RelaySettings:
         return RelaySettings(**(self._options(name) | {"name": name, "trim_seconds": 0.02} | options))
@@ -48,7 +49,8 @@ class SharedTopics:
         self._start(Worker(consumer, ConsumerSettings(**(self._options(None) | {"block_seconds": 0.02} | options))))
 
     def record(self, name: str | None, *events: Event) -> list[str]:
-        with psycopg.connect(self.urls[name]) as connection:
+        connection = self._connect(name)
+        with connection.transaction():
             record(connection, *events)
         return [str(each.id) for each in events]
 
@@ -56,9 +58,8 @@ class SharedTopics:
         eventually(lambda: [each.run_once() for each in self._running] and until())
 
     def sql(self, name: str | None, statement: str, *parameters: Any) -> list[tuple[Any, ...]]:
-        with psycopg.connect(self.urls[name]) as connection:
-            cursor = connection.execute(statement.encode(), parameters)
-            return cursor.fetchall() if cursor.description is not None else []
+        cursor = self._connect(name).execute(statement.encode(), parameters)
+        return cursor.fetchall() if cursor.description is not None else []
 
     def command(self, *arguments: str, code: int = 0, **environment: str) -> Result:
         result = invoke(consumer_app, arguments, env=self.environment | environment)
@@ -67,6 +68,12 @@ class SharedTopics:
 
     def json(self, *arguments: str, code: int = 0, **environment: str) -> Any:
         return json.loads(self.command(*arguments, "--json", code=code, **environment).stdout)
+
+    def _connect(self, name: str | None) -> psycopg.Connection[Any]:
+        url = self.urls[name]
+        if url not in self._connections:
+            self._connections[url] = self._stack.enter_context(psycopg.connect(url, autocommit=True))
+        return self._connections[url]
 
     def _options(self, name: str | None) -> dict[str, Any]:
         addresses = {"database_url": self.urls[name], "redis_url": self.redis_url, "key_prefix": self.prefix}

@@ -15,6 +15,7 @@ from consumer.ledger.schedules import Schedules
 from outbox import Event, Job, jobs, record
 from outbox.relay import Relay
 from outbox.transport import replay_stream
+from tests.support import loop_clock
 from tests.support.shared_topics import SharedTopics
 
 pytestmark = pytest.mark.long
@@ -117,7 +118,12 @@ def test_second_unnamed_producers_events_are_not_extra(teams, define, no_redis, 
     teams.start_worker(define("orders", "invoices"))
     teams.deliver("eu", "orders")
     teams.deliver("us", "invoices")
-    teams.run(lambda: len(teams.sql(None, "SELECT FROM consumer_positions WHERE position IS NOT NULL")) == 2)
+
+    def has_positions():
+        loop_clock.advance(2)  # a worker refreshes them once per takeover period
+        return len(teams.sql(None, "SELECT FROM consumer_positions WHERE position IS NOT NULL")) == 2
+
+    teams.run(has_positions)
     teams.stop()
     left_out = {"invoices": "other_outbox"}
     if state == "flushed":
