@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import pytest
+import sqlalchemy
 
+from consumer.worker import maintenance
 from outbox.diagnostics.monitoring import detailed_overview
 from tests.support.deadlines import long_diagnostic_timeouts as long_diagnostic_timeouts
 
@@ -27,3 +29,18 @@ def _extend_time_limits(request: pytest.FixtureRequest, monkeypatch: pytest.Monk
     if "postgres_url" in request.fixturenames or "own_postgres" in request.fixturenames:  # others test the defaults
         for name in ("OUTBOX_REDIS_TIMEOUT_SECONDS", "CONSUMER_REDIS_TIMEOUT_SECONDS"):
             monkeypatch.setenv(name, str(_SECONDS))
+
+
+@pytest.fixture
+def maintenance_keeps_its_connection(monkeypatch: pytest.MonkeyPatch) -> None:
+    """A worker's maintenance reconnects twice a minute to discard the handlers' session settings. Skip that.
+
+    Each new session warms its caches again, which dominates tests that start many workers or advance their clock.
+    """
+
+    def skip_next_invalidation(connection: sqlalchemy.Connection) -> object:
+        vars(connection)["invalidate"] = lambda: vars(connection).pop("invalidate")
+        return driver_connection(connection)
+
+    driver_connection = maintenance.driver_connection
+    monkeypatch.setattr(maintenance, "driver_connection", skip_next_invalidation)

@@ -24,6 +24,7 @@ from outbox.transport import stream_of
 from outbox.transport.redis import acl
 from outbox.transport.redis.servers import Server
 from outbox.transport.reports import REPORTS_KEY
+from tests.outbox.diagnostics.stepping import step_until
 from tests.support.teams import NewTeam, Team
 from tests.support.waiting import eventually
 
@@ -86,7 +87,7 @@ def backlogs(status: Status) -> dict[tuple[str, str], int]:
 
 
 def catch_up(team: Team, worker: Worker) -> None:
-    eventually(lambda: worker.run_once() is not None and not any(backlogs(team.status()).values()))
+    step_until(lambda: not any(backlogs(team.status()).values()), worker)
 
 
 @pytest.mark.parametrize("store", ["no outbox", "outbox"], indirect=True)
@@ -177,7 +178,7 @@ def test_topic_that_the_consumer_has_left(team: NewTeam, shop: Team) -> None:
     store.start(consumer(topics=["orders", "invoices"])).close()
     worker = store.start(consumer(topics=["invoices"]))
     shop.publish(*orders(), Event(topic="invoices", type="issued", payload={}))
-    eventually(lambda: worker.run_once() is not None and backlogs(store.status())["invoices", "store"] == 0)
+    step_until(lambda: backlogs(store.status())["invoices", "store"] == 0, worker)
     eventually(lambda: store.levels(max_age_seconds=0.001) == {"consumer-absent": "error"})
 
     result = shop.run("drop-group", "store", "--topic", "orders", "--yes")
@@ -189,7 +190,7 @@ def test_gap_and_pause(team: NewTeam, shop: Team) -> None:
     store = team("consumer")
     shop.publish(*orders())
     worker = store.start(Consumer("store", topics=["orders"], start="earliest"))
-    eventually(lambda: worker.run_once() is not None and "consumer-gap" in store.levels())
+    step_until(lambda: "consumer-gap" in store.levels(), worker)
     store.sql("INSERT INTO consumer_pauses (consumer) VALUES ('store')")
     assert store.levels()["operator-pause"] == "warning"
 

@@ -29,6 +29,7 @@ from outbox.relay import Relay
 from outbox.settings import DashboardSettings
 from outbox.transport import Router
 from outbox.transport.reports import AbsentOutbox, GapSummary
+from tests.outbox.diagnostics.stepping import step_until
 from tests.support import cached_cli
 from tests.support.dashboard import client, log_in
 from tests.support.relay_harness import TOPIC, RelayHarness, drain
@@ -140,7 +141,7 @@ def test_an_outbox_shows_its_own_failures_and_the_consumers_database_shows_all(s
         streams = status(harness.settings()).streams
         return {each.stream: (group.dead, group.waiting) for each in streams for group in each.groups}
 
-    eventually(lambda: worker.run_once() is not None and counts(site.us) == {TOPIC: (2, 1)})
+    step_until(lambda: counts(site.us) == {TOPIC: (2, 1)}, worker)
     assert (counts(site.unnamed), codes(site.unnamed)) == ({TOPIC: (0, 0)}, [])
     assert counts(site.eu) == {TOPIC: (1, 0), f"{TOPIC}:outbox=us": (2, 1), f"{TOPIC}:outbox=": (0, 0)}
     assert overview(site.eu.settings()).failures.dead == {(TOPIC, "wallet"): 1}, "the relay's metrics"

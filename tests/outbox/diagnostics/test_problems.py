@@ -39,6 +39,7 @@ from outbox.operations.admin import drop_group
 from outbox.relay import Relay
 from outbox.settings import DashboardSettings
 from outbox.transport.reports import REPORTS_KEY, SUMMARY_ROWS
+from tests.outbox.diagnostics.stepping import step_until
 from tests.support import cached_cli, loop_clock
 from tests.support.dashboard import client, empty_trace, events_by_key, log_in
 from tests.support.probing import refusing_port
@@ -117,7 +118,7 @@ def test_failing_consumer_comes_first_everywhere(
     source = {"queues": ["mail"]} if jobs else {}
     worker = start_worker(wallet(ConnectionRefusedError("secret detail"), **source), database_url=url)
     expected = "ConnectionRefusedError in task credited: 12 jobs" if jobs else "ConnectionRefusedError: 12 events"
-    eventually(lambda: worker.run_once() is not None and any(expected in each.what for each in current(harness)))
+    step_until(lambda: any(expected in each.what for each in current(harness)), worker)
 
     checked, shown = run(harness, "status", "--check"), run(harness, "status")
     assert (checked.exit_code, shown.exit_code) == (1, 0)
@@ -157,7 +158,7 @@ def test_dead_letters_fail_the_check_at_any_age(harness: RelayHarness, start_wor
     drain(harness.relay())
     worker = start_worker(wallet(Reject("no")), dead_letter_limit=12)
     expected = {"dead-letters": "error", "consumer-paused": "error"}
-    eventually(lambda: worker.run_once() is not None and levels(current(harness)) == expected)
+    step_until(lambda: levels(current(harness)) == expected, worker)
     harness.db.execute("UPDATE public.dead_letters SET created_at = now() - interval '1 hour'")
     start_worker(wallet(), dead_letter_limit=12)
     (problem,) = current(harness)
@@ -187,14 +188,10 @@ def test_requeued_dead_letters_fail_the_check_until_a_worker_runs(
 def test_report_of_a_stopped_consumer_shows_its_overdue_events(
     harness: RelayHarness, start_worker: StartWorker, consumer_database_url: str
 ) -> None:
-    def is_reported() -> bool:
-        worker.run_once()
-        return any(consumer.failures for consumer in status(harness.settings()).consumers)
-
     harness.write(1)
     drain(harness.relay())
     worker = start_worker(wallet(RetryLater(600)), database_url=consumer_database_url)
-    eventually(is_reported)
+    step_until(lambda: any(consumer.failures for consumer in status(harness.settings()).consumers), worker)
     worker.close()
     assert current(harness) == []
     written_at, text = harness.redis.hget(harness.prefix + REPORTS_KEY, "wallet").split(b" ", 1)
@@ -310,7 +307,7 @@ def test_denied_report_is_logged_once_and_events_are_applied(
         drain(harness.relay())
         admin.execute_command("ACL", "SETUSER", "default", "resetkeys", f"~{{{TOPIC}*")
         worker = Worker(wallet(Reject("no")), consumer_settings(harness))
-        eventually(lambda: worker.run_once() is not None and status(harness.settings()).streams[0].groups[0].dead == 2)
+        step_until(lambda: status(harness.settings()).streams[0].groups[0].dead == 2, worker)
         worker.run_once()
         worker.close()
         assert [getattr(each, "action", "") for each in caplog.records].count("status_report_denied") == 1
@@ -328,7 +325,7 @@ def test_consumer_doctor_warns_of_failing_jobs_without_blocking_startup(
     worker = start_worker(consumer)
     waiting = f"{jobs} jobs awaiting retry, oldest"
     expected = f"ConnectionRefusedError in task credited: {waiting}"
-    eventually(lambda: worker.run_once() is not None and any(waiting in each.what for each in current(harness)))
+    step_until(lambda: any(waiting in each.what for each in current(harness)), worker)
     (finding,) = (each for each in examine(consumer, consumer_settings(harness)) if each.code == "consumer-failing")
     assert (finding.level, expected in finding.what, dangerous(finding)) == (level, level == "warning", False)
 
@@ -365,7 +362,7 @@ def test_overview_counts_jobs_as_outbox_queues_does(harness: RelayHarness, start
     record_jobs(harness, 2)
     drain(relay := harness.relay())
     worker = start_worker(wallet(Reject("no"), queues=["mail"]))
-    eventually(lambda: worker.run_once() is not None and queues(harness.settings())[0].dead == 2)
+    step_until(lambda: queues(harness.settings())[0].dead == 2, worker)
     record_jobs(harness, 3)
     drain(relay)
     rows = [*summary.queues(take_snapshot(harness.settings()).found.status), *queues(harness.settings())]
@@ -380,7 +377,7 @@ def test_dead_letter_log_names_a_job_once(
     record_jobs(harness, 1)
     drain(harness.relay())
     worker = start_worker(wallet(Reject("no"), queues=["mail"]))
-    eventually(lambda: worker.run_once() is not None and "dead-letters" in levels(current(harness)))
+    step_until(lambda: "dead-letters" in levels(current(harness)), worker)
     (logged,) = (vars(each) for each in caplog.records if getattr(each, "action", "") == "dead_letter")
     assert f"credited {logged['event_id']} from queue/mail: " in logged["message"]
 

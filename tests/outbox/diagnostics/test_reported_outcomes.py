@@ -19,7 +19,6 @@ from consumer.worker.restores import gaps as gap_tracking
 from outbox.diagnostics.trace import trace, trace_history
 from outbox.envelope.event_filter import EventFilter
 from outbox.scheduler import QUIET_SECONDS
-from outbox.transport.outcomes import LISTED_FAILURES
 from outbox.transport.reports import REPORTS_KEY, ConsumerReports
 from tests.support import loop_clock
 from tests.support.relay_harness import TOPIC, drain, note
@@ -190,10 +189,11 @@ def test_dead_letter_that_is_applied_later_finishes(scene, repair):
 
 
 @pytest.mark.parametrize("type", ["rejected", "failing"])
-def test_failures_beyond_the_list_are_unknown(scene, type):
+def test_failures_beyond_the_list_are_unknown(scene, type, monkeypatch):
+    monkeypatch.setattr(outcome_reports, "LISTED_FAILURES", 3)
     worker = scene.worker(dead_letter_limit=0)
     [early] = publish(scene)
-    failed = publish(scene, type, LISTED_FAILURES + 5)
+    failed = publish(scene, type, 5)
     settle(scene, worker)
     age_history(scene)
     [late] = publish(scene)
@@ -201,7 +201,7 @@ def test_failures_beyond_the_list_are_unknown(scene, type):
     unlisted = UNKNOWN + "its report lists only the newest failures, and cannot rule out this one"
     assert [outcome(scene, event_id) for event_id in (early, late)] == [unlisted, FINISHED]
     listed = {each[0] for each in reported(scene)["failures"]}
-    assert len(listed) == LISTED_FAILURES
+    assert len(listed) == 3
     assert {outcome(scene, event_id) for event_id in set(failed) - listed} == {unlisted}
 
 

@@ -26,6 +26,7 @@ from outbox.diagnostics.monitoring import detailed_overview, status
 from outbox.errors import SettingsError
 from outbox.operations.admin import drop_group
 from outbox.transport.reports import REPORTS_KEY
+from tests.outbox.diagnostics.stepping import step_until
 from tests.support import cached_cli, loop_clock
 from tests.support.relay_harness import TOPIC, RelayHarness, drain
 from tests.support.waiting import eventually
@@ -70,7 +71,7 @@ class OutboxAndConsumer:
         return found
 
     def run_until(self, worker: Worker, state: str) -> ConsumerState:
-        eventually(lambda: worker.run_once() is not None and self.state().state == state)
+        step_until(lambda: self.state().state == state, worker)
         return self.state()
 
     def problems(self, **thresholds: Any) -> dict[str, str]:
@@ -145,7 +146,7 @@ def test_healthy_consumer_is_running_until_its_workers_stop(site: OutboxAndConsu
     first, second = site.worker(), site.worker()
     loop_clock.advance(2)  # it is counted from its first check after the second has joined
     running = ConsumerState("wallet", "running", "No backlog.", 2, 0, 0, 0, 0)
-    eventually(lambda: (first.run_once(), second.run_once(), site.state())[2] == running)
+    step_until(lambda: site.state() == running, first, second)
     assert site.outbox("status", "--check") == "ok    events are flowing\n"
     assert "consumer wallet: running, 2 workers. " in site.consumer("status", "wallet")
     first.close()
@@ -162,7 +163,7 @@ def test_events_are_not_flowing_while_jobs_wait(site: OutboxAndConsumer) -> None
     site.publish(2)
     assert site.outbox("status", "--check") == "ok    no errors, but queue mail has 2 jobs and no consumer\n"
     worker = site.worker(raising(RetryLater(600)))
-    eventually(lambda: worker.run_once() is not None and site.state().waiting == 2)
+    step_until(lambda: site.state().waiting == 2, worker)
     assert site.outbox("status", "--check").startswith("ok    no errors, but consumer wallet has work that is retrying")
 
 

@@ -40,6 +40,16 @@ QUEUE = "queue/mail"
 Snapshot = dict[bytes, bytes]
 
 
+@pytest.fixture
+def database_template(partitioned_template: str) -> str:
+    return partitioned_template
+
+
+@pytest.fixture
+def shared_tables() -> str:
+    return ""
+
+
 def redis_losses(router, topics):
     return loss_rules.redis_losses(read_losses(router, topics), time.time())
 
