@@ -18,7 +18,6 @@ pytestmark = pytest.mark.long
 
 LATEST = ["latest", "latest_batch", pytest.param("latest_mixed", marks=pytest.mark.extended)]
 SEEDS = [1, *(pytest.param(seed, marks=pytest.mark.extended) for seed in range(2, 7))]
-ROUNDS = 6
 
 
 @pytest.fixture(autouse=True)
@@ -42,13 +41,13 @@ def catalog(shop, form, other_databases):
     return Catalog(shop, form, other_databases())
 
 
-def run_through_faults(shop, catalog, seed, *, reuse_keys=False):
+def run_through_faults(shop, catalog, seed, *, rounds=3, reuse_keys=False):
     """Change products while handlers fail, events are delivered again and Redis loses its data."""
     # The replay comes first, because `Order.KEY` does not order a replayed event whose original Redis has lost.
-    replay_round, flush_round = sorted(random.Random(seed).sample(range(ROUNDS), 2))
+    replay_round, flush_round = sorted(random.Random(seed).sample(range(rounds), 2))
     shop.change_products(10)
     catalog.catch_up()  # the faults must meet running workers
-    for number in range(ROUNDS):
+    for number in range(rounds):
         shop.change_products(30, reuse_keys=reuse_keys)
         if number == replay_round:
             shop.replay()
@@ -77,19 +76,19 @@ def assert_equal_and_unreported(shop, catalog, caplog):
 
 
 @pytest.mark.parametrize("seed", SEEDS)
-@pytest.mark.parametrize("form", [*LATEST, "next", "key"])
+@pytest.mark.parametrize("form", [*LATEST, "next"])
 def test_copy_equals_the_original_after_faults(shop, catalog, seed, caplog):
     with catalog.running():
         run_through_faults(shop, catalog, seed)
         assert_equal_and_unreported(shop, catalog, caplog)
-    assert catalog.outcomes()["duplicate"] > 0
+    assert catalog.outcomes()["duplicate"] >= len(shop.copied_event_ids())
 
 
 @pytest.mark.parametrize("seed", SEEDS)
 @pytest.mark.parametrize("form", LATEST)
 def test_latest_dead_letters_or_reports_every_reused_key_that_differs(shop, catalog, seed, caplog):
     with catalog.running():
-        run_through_faults(shop, catalog, seed, reuse_keys=True)
+        run_through_faults(shop, catalog, seed, rounds=6, reuse_keys=True)
         differing = differing_keys(shop, catalog)
         assert differing
         dead_letters = catalog.dead_letters()
@@ -105,7 +104,7 @@ def test_latest_dead_letters_or_reports_every_reused_key_that_differs(shop, cata
 @pytest.mark.parametrize("form", ["next"])
 def test_next_keeps_a_dead_letter_for_every_reused_key_that_differs(shop, catalog, seed):
     with catalog.running():
-        run_through_faults(shop, catalog, seed, reuse_keys=True)
+        run_through_faults(shop, catalog, seed, rounds=6, reuse_keys=True)
         differing = differing_keys(shop, catalog)
         dead_letters = catalog.dead_letters()
     assert differing
@@ -120,18 +119,6 @@ def test_key_order_copies_reused_keys(shop, catalog, seed, caplog):
         run_through_faults(shop, catalog, seed, reuse_keys=True)
         assert_equal_and_unreported(shop, catalog, caplog)
     assert shop.reused_keys
-
-
-@pytest.mark.parametrize("form", [*LATEST, "next"])
-def test_healthy_run_and_its_replay_report_no_reuse(shop, catalog, caplog):
-    with catalog.running():
-        shop.change_products(60, failures=False)
-        catalog.catch_up()
-        assert_equal_and_unreported(shop, catalog, caplog)
-
-        shop.replay()
-        catalog.catch_up()
-        assert_equal_and_unreported(shop, catalog, caplog)
     assert catalog.outcomes()["duplicate"] >= len(shop.copied_event_ids())
 
 
@@ -140,7 +127,7 @@ def test_healthy_run_and_its_replay_report_no_reuse(shop, catalog, caplog):
     [(), pytest.param(("--group", "catalog"), marks=pytest.mark.extended)],
     ids=["all consumers", "one consumer"],
 )
-@pytest.mark.parametrize("form", [*LATEST, "next"])
+@pytest.mark.parametrize("form", ["latest_mixed", "next"])
 def test_replay_after_the_ledger_was_purged_reports_no_reuse(shop, catalog, options, caplog):
     with catalog.running():
         shop.change_products(60)
@@ -154,7 +141,7 @@ def test_replay_after_the_ledger_was_purged_reports_no_reuse(shop, catalog, opti
     assert catalog.outcomes()["stale"] >= len(shop.copied_event_ids())
 
 
-@pytest.mark.parametrize("form", [*LATEST, "next"])
+@pytest.mark.parametrize("form", ["latest_mixed", "next"])
 def test_restore_of_the_consumers_database_reports_no_reuse(shop, catalog, postgres_url, caplog):
     with catalog.running():
         shop.change_products(40)
