@@ -83,10 +83,12 @@ def restore_schema_only(source, target):
 
 
 @pytest.mark.parametrize("restore", [restore_plain, restore_custom, restore_over_existing_tables, restore_schema_only])
-def test_restored_tables_are_still_recorded(restore, stack, empty_databases, own_valkey, tmp_path):
+def test_restored_tables_are_still_recorded(
+    restore, stack, migrated_databases, empty_database_url, own_valkey, tmp_path
+):
     redis_url = own_valkey().url
-    original, catalog = (stack.enter_context(Service(empty_databases(), redis_url)) for _ in range(2))
-    schema.upgrade(original.database_url, "outbox")
+    original = stack.enter_context(Service(migrated_databases("outbox"), redis_url))
+    catalog = stack.enter_context(Service(empty_database_url, redis_url))
     original.db.execute(TABLES)
     original.db.execute(WRITES)
     assert events_after(original, 0) == EVENTS
@@ -115,11 +117,11 @@ def test_restored_tables_are_still_recorded(restore, stack, empty_databases, own
 
 @pytest.mark.parametrize(("change", "is_reported"), [("varchar(20)", False), ("int USING length(name)", True)])
 def test_change_of_type_before_the_first_maintenance_after_a_restore(
-    change, is_reported, stack, empty_databases, own_valkey, tmp_path
+    change, is_reported, stack, migrated_databases, empty_database_url, own_valkey, tmp_path
 ):
     redis_url = own_valkey().url
-    original, catalog = (stack.enter_context(Service(empty_databases(), redis_url)) for _ in range(2))
-    schema.upgrade(original.database_url, "outbox")
+    original = stack.enter_context(Service(migrated_databases("outbox"), redis_url))
+    catalog = stack.enter_context(Service(empty_database_url, redis_url))
     original.db.execute("""
         CREATE TABLE products (id int PRIMARY KEY, name varchar(9));
         SELECT outbox_record_changes('products', 'products', 'product', ARRAY['name']);

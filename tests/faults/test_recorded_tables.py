@@ -26,6 +26,8 @@ pytestmark = pytest.mark.long
 SEEDS = [1, *(pytest.param(seed, marks=pytest.mark.extended) for seed in range(2, 7))]
 RECORD_CHANGES = "SELECT outbox_record_changes('products', 'products', 'product', ARRAY['cents'])"
 RECORD_ROWS = ("outbox", "record-rows", "products", "--yes")
+#: A page has as many rows as are allowed per second.
+RATE = "--rate=160"
 #: Fewer sessions than the writers have, so that they and `record-rows` take turns in each.
 POOL_SIZE = 3
 
@@ -49,7 +51,7 @@ def catalog(site):
 
 def record_rows_through_interruptions(catalog, writers, log):
     """Kill the command, interrupt it and resume it. A locked row holds each run at a known point."""
-    key = KEYS[550] + 1  # on the second of three pages
+    key = KEYS[280] + 1  # on the second of three pages
     catalog.db.execute("INSERT INTO products (id, cents) VALUES (%s, 0)", (key,))
     holder = catalog.connect()
     holder.execute("SELECT FROM products WHERE id = %s FOR UPDATE", (key,))
@@ -64,7 +66,7 @@ def record_rows_through_interruptions(catalog, writers, log):
 
     for number in (signal.SIGKILL, signal.SIGINT):
         with writers.writing():
-            process = start_until_held(*RECORD_ROWS, "--rate=400")
+            process = start_until_held(*RECORD_ROWS, RATE)
             process.send_signal(number)
             process.wait(60)
     [resume] = re.findall("resume with: (.*)", log.read_text())
@@ -87,7 +89,7 @@ def test_copy_equals_the_table_after_concurrent_writes_and_faults(site, catalog,
 
     # TRUNCATE comes last, because it would hide an earlier difference.
     log = tmp_path / "last-run.log"
-    process = catalog.start(*RECORD_ROWS, "--rate=400", log=log)
+    process = catalog.start(*RECORD_ROWS, RATE, log=log)
     eventually(lambda: process.poll() is not None or "selected" in log.read_text())
     with writers.writing(reloads=3):
         assert process.wait(60) == 0, log.read_text()

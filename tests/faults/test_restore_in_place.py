@@ -7,10 +7,12 @@ import re
 import subprocess
 from collections import Counter
 from concurrent.futures import ThreadPoolExecutor
+from functools import partial
 
 import psycopg
 import pytest
 from psycopg import sql
+from psycopg.conninfo import conninfo_to_dict
 
 from consumer.ledger.checkpoints import Checkpoints
 from consumer.settings import ConsumerSettings
@@ -18,13 +20,14 @@ from consumer.worker import Worker
 from outbox.errors import DatabaseUnavailable, SchemaError
 from outbox.postgres import schema as schemas
 from outbox.relay.loop import is_retryable
-from pytest_outbox import missing
+from pytest_outbox import missing, new_database, started
+from tests.support.cached_postgres import CachedPostgres
 from tests.support.relay_harness import RelayHarness, drain, ledger
 from tests.support.restore import BINARIES
 from tests.support.restores import TAKEOVER, check
 from tests.support.waiting import eventually
 
-pytestmark = pytest.mark.long
+pytestmark = [pytest.mark.long, pytest.mark.xdist_group("restore_in_place")]
 
 #: pg_restore drops the primary key of each partition separately, which PostgreSQL rejects.
 INHERITED_KEY = re.compile(r"^ALTER TABLE ONLY \S+ DROP CONSTRAINT \w+_(\d+|default)_pkey;$", re.MULTILINE)
@@ -80,15 +83,27 @@ class SingleDatabase:
         return set(effects) >= set(self.harness.outbox())
 
 
-@pytest.fixture
-def site(own_postgres, own_valkey, tmp_path):
+@pytest.fixture(scope="module")
+def programs():
     programs = BINARIES.get(max(BINARIES, default=""))
     if programs is None or not os.access(programs / "pg_restore", os.X_OK):
         missing("no pg_restore here")
-    server = own_postgres(binaries=programs, settings={"autovacuum": "off"})  # it would use transaction ids
-    for branch in ("outbox", "consumer"):
-        schemas.upgrade(server.url, branch)
-    with RelayHarness(server.url, own_valkey().url) as harness:
+    return programs
+
+
+@pytest.fixture(scope="module")
+def new_site_database(programs):
+    """A factory of migrated databases, on a server where only the current test uses transaction IDs and locks."""
+    settings = {"fsync": "off", "shared_buffers": "16MB", "autovacuum": "off"}
+    with started(CachedPostgres, binaries=programs, settings=settings) as server, new_database(server.url) as template:
+        for branch in ("outbox", "consumer"):
+            schemas.upgrade(template, branch)
+        yield partial(new_database, server.url, template=conninfo_to_dict(template)["dbname"])
+
+
+@pytest.fixture
+def site(new_site_database, programs, own_valkey, tmp_path):
+    with new_site_database() as url, RelayHarness(url, own_valkey().url) as harness:
         harness.make_tables()
         yield SingleDatabase(harness, programs, tmp_path)
 

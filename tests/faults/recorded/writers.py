@@ -24,7 +24,7 @@ from sqlalchemy import create_engine, delete, text, update
 from sqlalchemy.orm import DeclarativeBase, Mapped, Session, mapped_column
 
 #: The writers change only products with an even key and a brand, so a test can keep the others to itself.
-KEYS = range(2, 2001, 2)
+KEYS = range(2, 801, 2)
 #: Half of the writes compete for these keys, which are deleted and return many times.
 _HOT_KEYS = KEYS[:6]
 _KEYS_PER_BRAND = 10
