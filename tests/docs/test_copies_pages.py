@@ -1,12 +1,14 @@
 """Run the snippets about kept copies in README.md, two-services.md and kept-copies.md."""
 
 import shlex
+from contextlib import closing
 
 import pytest
 
 from consumer import Consumer
 from tests.support.copies import Services
 from tests.support.django_project import DjangoProject
+from tests.support.polling import PollingConnection
 from tests.support.snippets import shown
 from tests.support.waiting import eventually
 
@@ -45,6 +47,7 @@ def test_django_store_keeps_and_checks_a_copy(tmp_path, database_url, empty_data
     with (
         DjangoProject(tmp_path / "catalog", database_url, redis_url, prefix) as catalog,
         DjangoProject(tmp_path / "store", empty_database_url, redis_url, prefix) as store,
+        closing(PollingConnection(empty_database_url)) as prices,
     ):
         for service in catalog, store:
             service.configure("TASKS = {}")
@@ -59,9 +62,9 @@ def test_django_store_keeps_and_checks_a_copy(tmp_path, database_url, empty_data
         store.manage("makemigrations", "shop")
         store.manage("migrate")
         store.start("outbox_worker")
-        eventually(lambda: store.sql("TABLE shop_price") == [("tea", 300)], poll_seconds=0.2)
+        eventually(lambda: prices.rows("TABLE shop_price") == [("tea", 300)], poll_seconds=0.2)
 
         catalog.sql("UPDATE products SET cents = 320")
-        eventually(lambda: store.sql("TABLE shop_price") == [("tea", 320)], poll_seconds=0.2)
+        eventually(lambda: prices.rows("TABLE shop_price") == [("tea", 320)], poll_seconds=0.2)
         command, _, expected = shown(GUIDE, "django-resync").partition("\n")
         assert store.manage(*shlex.split(command.removeprefix("$ python manage.py "))).stdout == expected

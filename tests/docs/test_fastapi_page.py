@@ -37,7 +37,7 @@ def test_install_commands_name_existing_extras_and_packages() -> None:
 @pytest.mark.long
 def test_project_tests_pass(tmp_path: Path, postgres_url: str, redis_url: str) -> None:
     assert commands("tests")[-1] == "python -m pytest"
-    status, output = run_pytest(tmp_path, files=FILES, DATABASE_URL=postgres_url, REDIS_URL=redis_url)
+    status, output = run_pytest(tmp_path, files=FILES, forked=True, DATABASE_URL=postgres_url, REDIS_URL=redis_url)
     assert (status, "2 passed" in output) == (0, True), output
 
 

@@ -251,5 +251,5 @@ def test_event_is_postponed_until_it_is_too_old(open_shop: Callable[[str, str], 
 def test_flask_shop_passes_its_tests(tmp_path, postgres_url, redis_url):
     files = {block.name: block.text for block in blocks(ROOT / "docs/how-to/flask.md") if block.mark == "file"}
     files["test_wsgi.py"] = "def test_wsgi():\n    from wsgi import app, loyalty, mailer\n    assert app.blueprints\n"
-    status, output = run_pytest(tmp_path, files=files, DATABASE_URL=postgres_url, REDIS_URL=redis_url)
+    status, output = run_pytest(tmp_path, files=files, forked=True, DATABASE_URL=postgres_url, REDIS_URL=redis_url)
     assert (status, "3 passed" in output) == (0, True), output

@@ -28,7 +28,7 @@ def test_example_project_passes(tmp_path: Path, postgres_url: str, redis_url: st
     )
     assert files.keys() == {"myapp.py", "conftest.py", *(f"test_{name}.py" for name in tested)}
     assert PAGE.count("```python") == len(files)
-    status, output = run_pytest(tmp_path, files=files, DATABASE_URL=postgres_url, REDIS_URL=redis_url)
+    status, output = run_pytest(tmp_path, files=files, forked=True, DATABASE_URL=postgres_url, REDIS_URL=redis_url)
     assert (status, "9 passed" in output) == (0, True), output
 
 
@@ -67,7 +67,7 @@ def test_engine_fixture_serves_async_engines(tmp_path: Path, postgres_url: str, 
     files = {
         f"test_{driver}.py": _ASYNC_ENGINE.format(driver=driver, fixture=fixture) for driver in ("psycopg", "asyncpg")
     }
-    status, output = run_pytest(tmp_path, files=files, DATABASE_URL=postgres_url, REDIS_URL=redis_url)
+    status, output = run_pytest(tmp_path, files=files, forked=True, DATABASE_URL=postgres_url, REDIS_URL=redis_url)
     assert (status, "4 passed" in output) == (0, True), output
 
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import os
 import re
 import subprocess
 import sys
@@ -15,7 +16,7 @@ import pytest
 from tests.support import npm
 from tests.support.snippets import ROOT, blocks, shown
 
-pytestmark = [pytest.mark.long, pytest.mark.timeout(600)]
+pytestmark = [pytest.mark.long, pytest.mark.timeout(600), pytest.mark.xdist_group("type_checkers")]
 
 PYRIGHT = "pyright@1.1.414"
 
@@ -149,9 +150,9 @@ def guide_files() -> dict[str, str]:
     return project
 
 
-def mypy(project: Path, tools: Path) -> Errors:
+def mypy(project: Path, _tools: Path) -> Errors:
     (project / "mypy.ini").write_text(f"[mypy]\nstrict = true\nmypy_path = {ROOT}\nfollow_imports = silent\n")
-    command = [sys.executable, "-m", "mypy", "--cache-dir", str(tools), "."]
+    command = [sys.executable, "-m", "mypy", "--cache-dir", os.devnull, "."]
     done = subprocess.run(command, cwd=project, capture_output=True, text=True)
     assert done.returncode in (0, 1), done.stdout + done.stderr
     errors = re.findall(r"^(\S+):(\d+): error: (.*)", done.stdout, re.MULTILINE)

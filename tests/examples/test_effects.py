@@ -42,6 +42,7 @@ class Deployment:
         self.database_url, self.redis_url, self.prefix, self._stack = database_url, redis_url, prefix, stack
         engine = create_engine(database_url.replace("postgresql://", "postgresql+psycopg://"), poolclass=NullPool)
         Base.metadata.create_all(engine)
+        self._connection = stack.enter_context(psycopg.connect(database_url, autocommit=True))
         self.relay = Relay(
             RelaySettings(database_url=database_url, redis_url=redis_url, key_prefix=prefix, check_seconds=0.05)
         )
@@ -49,8 +50,8 @@ class Deployment:
         self._workers: dict[str, Worker] = {}
 
     def publish(self, *events: Event) -> None:
-        with psycopg.connect(self.database_url) as connection:
-            record(connection, *events)
+        with self._connection.transaction():
+            record(self._connection, *events)
         self.relay.run_once()
 
     def worker(self, consumer: Consumer) -> Worker:
@@ -69,8 +70,7 @@ class Deployment:
         return self._workers[consumer.name]
 
     def scalar(self, query: str, *parameters: object) -> Any:
-        with psycopg.connect(self.database_url) as connection:
-            row = connection.execute(query.encode(), parameters).fetchone()
+        row = self._connection.execute(query.encode(), parameters).fetchone()
         return row[0] if row else None
 
     def drain(self, consumer: Consumer) -> Counter[str]:

@@ -134,6 +134,11 @@ class Shop:
     def outcomes(self):
         return dict(self.sql("orders", "SELECT id, coalesce(reason, status) FROM orders"))
 
+    def has_decided(self, *order_ids):
+        """Whether any of these orders is paid or cancelled."""
+        outcomes = self.outcomes()
+        return any(outcomes[order_id] != "pending" for order_id in order_ids)
+
     def is_settled(self):
         """Whether the near deadlines have passed, and every event has been handled.
 
@@ -169,9 +174,9 @@ def crash_after_the_gateway_has_acted(shop):
     gateway.held_path = "/refunds"
     gateway.releases.put(None)
     shop.expire("late")
-    eventually(lambda: shop.outcomes()["late"] != "pending")
+    eventually(lambda: shop.has_decided("late"), poll_seconds=0.1)
     shop.start("payments", "worker")
-    eventually(lambda: not gateway.arrivals.empty() or shop.is_settled())
+    eventually(lambda: not gateway.arrivals.empty() or shop.is_settled(), poll_seconds=0.2)
     shop.restart("payments", "worker")
     gateway.releases.put(None)
 
@@ -198,7 +203,7 @@ def disrupt_random_orders(shop, rng):
                 card_token=rng.choice(["valid", "valid", "valid", "declined"]),
                 pay_within=rng.choice([DISTANT, timedelta(seconds=rng.uniform(0, 2))]),
             )
-        eventually(lambda placed=placed: {shop.outcomes()[order_id] for order_id in placed} != {"pending"})
+        eventually(partial(shop.has_decided, *placed), poll_seconds=0.05)
         fault()
 
 
@@ -210,10 +215,10 @@ def run(shop):
     shop.place("paid")
     shop.place("declined", card_token="declined")
     shop.place("too many", quantity=STOCK["tea"] + 1)
-    eventually(lambda: shop.outcomes()["paid"] != "pending")
+    eventually(lambda: shop.has_decided("paid"), poll_seconds=0.1)
     shop.expire("paid")
     disrupt_random_orders(shop, random.Random(SEED))
-    eventually(shop.is_settled, poll_seconds=0.1)
+    eventually(shop.is_settled, poll_seconds=0.3)
 
 
 def check(shop):
