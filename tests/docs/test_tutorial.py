@@ -47,6 +47,7 @@ def distributions(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 
 @pytest.mark.long
+@pytest.mark.xdist_group("distributions")
 def test_wheel_contains_only_runtime_files(distributions: Path) -> None:
     (wheel,) = distributions.glob("*.whl")
     names = set(zipfile.ZipFile(wheel).namelist())
@@ -60,6 +61,7 @@ def test_wheel_contains_only_runtime_files(distributions: Path) -> None:
 
 
 @pytest.mark.long
+@pytest.mark.xdist_group("distributions")
 def test_installed_wheel_has_the_table_metadata(distributions: Path, tmp_path: Path) -> None:
     (wheel,) = distributions.glob("*.whl")
     zipfile.ZipFile(wheel).extractall(tmp_path)
@@ -74,6 +76,7 @@ def test_installed_wheel_has_the_table_metadata(distributions: Path, tmp_path: P
 
 
 @pytest.mark.long
+@pytest.mark.xdist_group("distributions")
 def test_sdist_contains_all_tracked_files(distributions: Path) -> None:
     (archive,) = distributions.glob("*.tar.gz")
     with tarfile.open(archive) as opened:

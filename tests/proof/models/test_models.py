@@ -23,6 +23,8 @@ from tests.proof.models.running import seeded_settings
 from tests.proof.models.sandbox import Sandbox, own_servers
 from tests.proof.models.server_clocks import clocked_sandbox
 
+pytestmark = pytest.mark.xdist_group("models")  # the tests share their servers
+
 Machine = type[RelayMachine | ConsumerMachine | RestoreMachine]
 
 
