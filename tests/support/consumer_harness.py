@@ -66,6 +66,12 @@ def credit(event, connection):
     connection.execute("UPDATE public.accounts SET balance = balance + 1 WHERE id = 'A'")
     connection.execute("SELECT pg_sleep(%s)", (os.environ.get("SLEEP", "0"),))
 """
+#: The start of a handler module whose ``consumer run`` omits the startup checks, which cost a third of a short run.
+NO_STARTUP_CHECKS = """
+import consumer.cli.services
+assert consumer.cli.services.examine_all
+consumer.cli.services.examine_all = lambda *_: []
+"""
 
 
 def credit() -> Event:
@@ -93,14 +99,20 @@ class Process(Child):
 class ConsumerHarness:
     """A private database and Redis server, and the processes that use them.
 
+    Args:
+        startup_checks: Whether the consumers run their startup checks.
+
     Attributes:
         tracebacks: The number of tracebacks allowed in the output.
     """
 
     tracebacks = 0
 
-    def __init__(self, database_url: str, redis_url: str, folder: Path, stack: ExitStack) -> None:
+    def __init__(
+        self, database_url: str, redis_url: str, folder: Path, stack: ExitStack, *, startup_checks: bool = True
+    ) -> None:
         self.database_url, self.redis_url, self.folder = database_url, redis_url, folder
+        self._preamble = "" if startup_checks else NO_STARTUP_CHECKS
         self.redis: Any = stack.enter_context(redis.Redis.from_url(redis_url))
         self.polling = stack.enter_context(closing(PollingConnection(database_url)))
         self.starts = folder / "starts"
@@ -113,7 +125,7 @@ class ConsumerHarness:
 
     def hand_out(self, handlers: str) -> None:
         """Set the handler module for processes started after this call."""
-        (self.folder / "shop.py").write_text(handlers)
+        (self.folder / "shop.py").write_text(self._preamble + handlers)
 
     def connect(self) -> psycopg.Connection[Any]:
         return psycopg.connect(self.database_url, autocommit=True)
@@ -240,14 +252,14 @@ class QueueHarness(ConsumerHarness):
 
     base = "{queue/accounts}"
 
-    def __init__(self, database_url: str, redis_url: str, folder: Path, stack: ExitStack) -> None:
-        super().__init__(database_url, redis_url, folder, stack)
+    def __init__(self, *arguments: Any, **options: Any) -> None:
+        super().__init__(*arguments, **options)
         self.lists = ListTransport(self.redis)
 
     def hand_out(self, handlers: str) -> None:
         """Set the handler module, converting its event handlers to job handlers."""
         text = re.sub(r"@wallet\.on(_batch)?\(", "@wallet.job(", handlers.replace("topics=", "queues="))
-        (self.folder / "shop.py").write_text(text)
+        super().hand_out(text)
 
     def add(self, number: int) -> None:
         self.lists.enqueue([job() for _ in range(number)])

@@ -25,13 +25,23 @@ def _no_time_limits(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 @pytest.fixture
+def startup_checks() -> bool:
+    """Whether the consumers of `site` run their startup checks. A test that needs them overrides this."""
+    return False
+
+
+@pytest.fixture
 def site(
-    database_url: str, own_valkey: Callable[..., ValkeyServer], tmp_path: Path, request: pytest.FixtureRequest
+    database_url: str,
+    own_valkey: Callable[..., ValkeyServer],
+    tmp_path: Path,
+    startup_checks: bool,
+    request: pytest.FixtureRequest,
 ) -> Iterator[ConsumerHarness]:
     """A harness whose consumer group already exists, so that it can be inspected before a consumer starts."""
     kind = getattr(request, "param", "stream")
     with ExitStack() as stack:
-        harness = SITES[kind](database_url, own_valkey().url, tmp_path, stack)
+        harness = SITES[kind](database_url, own_valkey().url, tmp_path, stack, startup_checks=startup_checks)
         if kind == "stream":
             harness.redis.xgroup_create(KEY, "ledger", "0", mkstream=True)
         yield harness

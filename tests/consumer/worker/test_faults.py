@@ -6,7 +6,7 @@ import random
 import signal
 import threading
 from collections import Counter
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from contextlib import ExitStack, suppress
 from pathlib import Path
 from typing import Any
@@ -26,6 +26,7 @@ from outbox.transport import StreamTransport
 from tests.support.consumer_harness import (
     HANDLERS,
     KEY,
+    SITES,
     TOPIC,
     ConsumerHarness,
     QueueHarness,
@@ -34,11 +35,23 @@ from tests.support.consumer_harness import (
     logged,
     start_counts,
 )
-from tests.support.consumer_harness import site as site
 from tests.support.process_tree import is_stopped
 from tests.support.proxy import Proxy, port_of, through
 from tests.support.versions import each_server
 from tests.support.waiting import eventually, fault_seconds
+
+
+@pytest.fixture
+def site(
+    database_url: str, own_valkey: Callable[..., ValkeyServer], tmp_path: Path, request: pytest.FixtureRequest
+) -> Iterator[ConsumerHarness]:
+    """A harness whose consumer group does not exist yet."""
+    kind = getattr(request, "param", "stream")
+    with ExitStack() as stack:
+        harness = SITES[kind](database_url, own_valkey().url, tmp_path, stack, startup_checks=False)
+        yield harness
+        harness.all_is_well()
+
 
 # --- lost COMMIT replies ---
 
