@@ -24,6 +24,7 @@ from outbox.transport import Delivery
 from tests.support.consumer_harness import (
     TOPIC,
     ConsumerHarness,
+    Process,
     QueueHarness,
     both,
     fields,
@@ -33,6 +34,16 @@ from tests.support.consumer_harness import (
 from tests.support.memory_transport import MemoryTransport
 from tests.support.waiting import eventually, fault_seconds
 from tests.support.wallet import Database, entry, wallet
+
+
+def request_stop(site: ConsumerHarness, process: Process) -> None:
+    """Send SIGTERM to a worker whose handler is blocked, and wait until the worker has noticed it.
+
+    A stopping worker lowers the counts of its deliveries. Another worker's claim can only restore an unstarted one's.
+    """
+    counted = sum(site.delivered())
+    process.send_signal(signal.SIGTERM)
+    eventually(lambda: sum(site.delivered()) < counted)
 
 
 @pytest.mark.long
@@ -49,7 +60,7 @@ def test_shutdown_releases_unstarted_deliveries(site: ConsumerHarness) -> None:
     before = site.state()[0]
     other = site.consumer(CONSUMER_CLAIM_SECONDS="3600", GATE=str(other_gate))
     site.ready(2)
-    first.send_signal(signal.SIGTERM)
+    request_stop(site, first)
     gate.touch()
     assert first.wait(60) == 0
     assert site.state() == (before + 1,) * 4
@@ -131,7 +142,7 @@ def test_shutdown_finishes_and_acknowledges_running_deliveries(site: ConsumerHar
     gate = site.folder / "gate"
     process = site.consumer(GATE=str(gate))
     eventually(lambda: site.starts.read_text())
-    process.send_signal(signal.SIGTERM)
+    request_stop(site, process)
     site.add(1)  # arrives after the signal
     gate.touch()
     assert process.wait(60) == 0
@@ -169,12 +180,11 @@ def test_drain_timeout_rolls_back_and_releases_deliveries(site: ConsumerHarness,
 
 def sleeping(site: ConsumerHarness) -> bool:
     """Return whether a handler's pg_sleep is running."""
-    with site.connect() as connection:
-        query = """
-            SELECT FROM pg_stat_activity
-            WHERE query LIKE 'SELECT pg_sleep%' AND state = 'active' AND datname = current_database()
-        """
-        return connection.execute(query).fetchone() is not None
+    query = """
+        SELECT FROM pg_stat_activity
+        WHERE query LIKE 'SELECT pg_sleep%' AND state = 'active' AND datname = current_database()
+    """
+    return bool(site.polling.rows(query))
 
 
 @pytest.mark.long
@@ -212,6 +222,7 @@ def test_shutdown_preserves_scheduled_retries(database_url: str) -> None:
 
 @both
 @pytest.mark.long
+@pytest.mark.parametrize("startup_checks", [True], ids=["startup checks"])
 def test_sigterm_stops_an_idle_consumer(site: ConsumerHarness) -> None:
     process = site.consumer(CONSUMER_BLOCK_SECONDS="30", CONSUMER_CHECK_SECONDS="60", CONSUMER_CLAIM_SECONDS="3600")
     site.add(1)
