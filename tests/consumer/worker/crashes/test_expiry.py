@@ -77,11 +77,13 @@ def test_standby_takes_the_lane_although_a_forked_child_survives(site):
     if pace :="""
     site.hand_out(ORDERED.replace("\n    if pace :=", fork))
     victim = start_blocked(site)
+    [token] = site.redis.hkeys(PRESENCE)
+    own_channel = f"{PRESENCE}:{token.decode()}"  # a worker's startup checks also subscribe to the common one
     site.add(3)
     pid = int(eventually(lambda: child.exists() and child.read_text()))
     try:
         start(site)
-        assert [count for _, count in site.redis.pubsub_numsub(PRESENCE)] == [2], "the parent is still subscribed"
+        assert [count for _, count in site.redis.pubsub_numsub(own_channel)] == [1], "the parent is still subscribed"
         os.kill(victim.pid, signal.SIGKILL)
         victim.may_end = True
         site.settled(3)
@@ -149,6 +151,7 @@ def test_event_that_kills_every_worker_is_isolated(site):
     assert site.state() == (2, 2, 3, 2)
 
 
+@pytest.mark.parametrize("startup_checks", [True])
 def test_worker_with_an_earlier_acl_works_unannounced_and_the_doctor_warns(site):
     [command] = [each.split() for each in acl.users() if "outbox_consumer" in each]
     url = site.redis_url.replace("://", "://outbox_consumer:pw@")
@@ -168,6 +171,7 @@ def test_worker_with_an_earlier_acl_works_unannounced_and_the_doctor_warns(site)
     earlier = [rule for rule in command if not any(new in rule for new in ("presence", "hvals", "numsub"))]
     site.redis.execute_command(*earlier)
     assert levels() == ["warning"]
+    site.hand_out(HANDLERS + "from consumer.worker.crashes import peers\npeers._REFUSED_SECONDS = 0.5\n")
     site.consumer(REDIS_URL=url)
     site.add(1)
     site.settled(1)
@@ -175,4 +179,4 @@ def test_worker_with_an_earlier_acl_works_unannounced_and_the_doctor_warns(site)
     assert not site.redis.exists(PRESENCE)
 
     site.redis.execute_command(*command)  # takes effect without a restart
-    eventually(lambda: site.redis.exists(PRESENCE), 60)
+    eventually(lambda: site.redis.exists(PRESENCE))
