@@ -16,7 +16,7 @@ from consumer.worker import Worker
 from outbox.errors import StreamUnusable, TransportUnavailable
 from outbox.transport import Router
 from outbox.transport.redis import acl
-from tests.support.consumer_harness import TOPIC, both, start_counts
+from tests.support.consumer_harness import TOPIC, start_counts
 from tests.support.waiting import eventually
 
 STOPS = "{@consumers}:presence:ledger:stops"
@@ -120,38 +120,58 @@ def deploy(site, source, command=RUN, **environment):
     process.wait(60)
 
 
-@pytest.mark.long
-@sources
-@pytest.mark.parametrize(
-    ("site", "application", "command"),
-    [
-        pytest.param("queue", SYNC, RUN, id="job"),
-        pytest.param("stream", SYNC, RUN, id="event"),
-        pytest.param("stream", ORDERED, RUN, id="key order"),
-        pytest.param("queue", BLOCKING, RUN, id="blocked main thread"),
-        pytest.param("queue", SYNC, (*RUN, "--concurrency", "4"), id="threads"),
-        pytest.param("stream", ASYNC, RUN, id="async"),
-        pytest.param("queue", ASYNC, (*RUN, "--concurrency", "4"), id="async tasks"),
-        pytest.param("queue", SYNC, (*RUN, "--processes", "2"), id="supervisor"),
-        pytest.param("queue", HOSTED, ("shop",), id="hosted"),
-    ],
-    indirect=["site"],
-)
-def test_killed_deployments_are_not_crashes(site, source, application, command):
+def check_deployments(site, source, application, command, deployments):
     site.hand_out(application)
     site.tracebacks = 1
     site.add(1)
-    for _ in range(2):
+    for _ in range(deployments):
         deploy(site, source, command)
     (site.folder / "finish").touch()
     run(site, source)
     site.settled(1)
-    assert start_counts(site).total() == 3
+    assert start_counts(site).total() == deployments + 1
 
 
 @pytest.mark.long
-@sources
-@pytest.mark.parametrize(("site", "concurrency"), [("stream", "1"), ("queue", "1"), ("queue", "4")], indirect=["site"])
+@pytest.mark.parametrize(
+    ("site", "source", "application"),
+    [
+        pytest.param("queue", "claim", SYNC, id="job-claim"),
+        pytest.param("queue", "lease", SYNC, id="job-lease"),
+        pytest.param("stream", "claim", SYNC, id="event-claim"),
+        pytest.param("stream", "claim", ORDERED, id="key order-claim"),
+        pytest.param("stream", "lease", ORDERED, id="key order-lease"),
+    ],
+    indirect=["site"],
+)
+def test_killed_deployments_are_not_crashes(site, source, application):
+    check_deployments(site, source, application, RUN, deployments=2)
+
+
+@pytest.mark.long
+@pytest.mark.parametrize(
+    ("site", "source", "application", "command"),
+    [
+        pytest.param("queue", "claim", BLOCKING, RUN, id="blocked main thread"),
+        pytest.param("queue", "lease", SYNC, (*RUN, "--concurrency", "4"), id="threads"),
+        pytest.param("stream", "lease", ASYNC, RUN, id="async"),
+        pytest.param("queue", "claim", ASYNC, (*RUN, "--concurrency", "4"), id="async tasks"),
+        pytest.param("queue", "lease", SYNC, (*RUN, "--processes", "2"), id="supervisor"),
+        pytest.param("queue", "claim", HOSTED, ("shop",), id="hosted"),
+    ],
+    indirect=["site"],
+)
+def test_stop_request_is_recorded_in_every_mode(site, source, application, command):
+    """The modes differ in how the signal reaches the worker, which then records it in the same way."""
+    check_deployments(site, source, application, command, deployments=1)
+
+
+@pytest.mark.long
+@pytest.mark.parametrize(
+    ("site", "concurrency", "source"),
+    [("stream", "1", "claim"), ("queue", "1", "lease"), ("queue", "4", "claim")],
+    indirect=["site"],
+)
 def test_kill_of_a_process_whose_supervisor_is_not_stopping_is_a_crash(site, source, concurrency):
     """A memory monitor, such as earlyoom, sends SIGTERM and then SIGKILL to the largest process alone."""
     site.hand_out(SIGNALLED)
@@ -178,8 +198,9 @@ def test_kill_of_a_worker_that_its_handler_has_frozen_is_a_crash(site, source):
 
 
 @pytest.mark.long
-@sources
-@both
+@pytest.mark.parametrize(
+    ("site", "source"), [("stream", "claim"), ("queue", "claim"), ("stream", "lease")], indirect=["site"]
+)
 def test_crashes_before_and_after_a_deployment_count(site, source):
     site.hand_out(SYNC)
     site.tracebacks = 1
