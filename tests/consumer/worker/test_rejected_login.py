@@ -16,26 +16,26 @@ from outbox.embedded.system import random_free_port
 from outbox.errors import DatabaseUnavailable
 from outbox.postgres import connections
 from outbox.postgres import schema as schemas
+from pytest_outbox import new_database, started
 from tests.consumer.processing.application import ASYNC_DRIVERS, SYNC_DRIVERS, Application
 from tests.support.bank import Bank, delivery
+from tests.support.cached_postgres import CachedPostgres
 from tests.support.django_project import DjangoProject
 from tests.support.probing import health
+from tests.support.versions import MATRIX_POSTGRES
 from tests.support.waiting import eventually
 
-pytestmark = pytest.mark.long
+pytestmark = [pytest.mark.long, pytest.mark.xdist_group("rejected login")]
 drivers = pytest.mark.parametrize("driver", [*SYNC_DRIVERS, *ASYNC_DRIVERS])
 
 
 class Site(Bank):
-    """A server on which the application logs in as ``shop``, and the worker as ``worker``."""
+    """A database to which the application logs in as ``shop``, and the worker as ``worker``."""
 
-    def __init__(self, server):
-        super().__init__(server.url)
-        for role in ("shop", "worker"):
-            self.connection.execute(f"CREATE ROLE {role} LOGIN PASSWORD 'first-secret' IN ROLE postgres")
-        rules = server.data_dir / "data" / "pg_hba.conf"
-        rules.write_text("host all shop,worker 127.0.0.1/32 scram-sha-256\n" + rules.read_text())
-        self.connection.execute("SELECT pg_reload_conf()")
+    def __init__(self, url):
+        super().__init__(url)
+        for role in ("shop", "worker"):  # an earlier test may have changed them
+            self.connection.execute(f"ALTER ROLE {role} PASSWORD 'first-secret' CONNECTION LIMIT -1")
         eventually(self._asks_for_password)
 
     def _asks_for_password(self):
@@ -60,18 +60,25 @@ class Site(Bank):
         return processor
 
 
+@pytest.fixture(scope="module")
+def server_url():
+    """A server that asks the two roles for their passwords. Its template1 is migrated."""
+    with started(CachedPostgres, settings={"fsync": "off"}, binaries=MATRIX_POSTGRES) as server:
+        with psycopg.connect(server.url, autocommit=True) as connection:
+            for role in ("shop", "worker"):
+                connection.execute(f"CREATE ROLE {role} LOGIN IN ROLE postgres")
+            rules = server.data_dir / "data" / "pg_hba.conf"
+            rules.write_text("host all shop,worker 127.0.0.1/32 scram-sha-256\n" + rules.read_text())
+            connection.execute("SELECT pg_reload_conf()")
+        for branch in ("outbox", "consumer"):
+            schemas.upgrade(f"{server.url.rpartition('/')[0]}/template1", branch)
+        yield server.url
+
+
 @pytest.fixture
-def site(own_postgres):
-    server = own_postgres()
-    with Site(server) as site:
+def site(server_url):
+    with new_database(server_url, template="template1") as url, Site(url) as site:
         yield site
-
-
-@pytest.fixture
-def migrated(site):
-    for branch in ("outbox", "consumer"):
-        schemas.upgrade(site.url, branch)
-    return site
 
 
 def job_processor(site, app, function, *, transaction=False):
@@ -81,53 +88,53 @@ def job_processor(site, app, function, *, transaction=False):
 
 
 @drivers
-def test_job_waits_while_the_login_is_rejected(migrated, driver):
-    app = Application(migrated, driver, migrated.url_of("shop"), pool_pre_ping=True)
-    processor = job_processor(migrated, app, lambda _job: app.add_note("ran"))
-    migrated.set_password("shop", "second-secret")
+def test_job_waits_while_the_login_is_rejected(site, driver):
+    app = Application(site, driver, site.url_of("shop"), pool_pre_ping=True)
+    processor = job_processor(site, app, lambda _job: app.add_note("ran"))
+    site.set_password("shop", "second-secret")
 
     assert processor.process([delivery("work")]) == ["retry"]
     with pytest.raises(LoginRejected):
         processor.check_database()
 
-    migrated.set_password("shop", "first-secret")
+    site.set_password("shop", "first-secret")
     processor.check_database()
-    assert migrated.retry(processor) == ["applied"]
-    assert migrated.notes == ["ran"]
+    assert site.retry(processor) == ["applied"]
+    assert site.notes == ["ran"]
 
 
 @drivers
-def test_rejection_is_found_while_an_old_connection_still_works(migrated, driver):
+def test_rejection_is_found_while_an_old_connection_still_works(site, driver):
     def work(_job):
         with separate_transaction():
             app.add_note("ran")
 
-    app = Application(migrated, driver, migrated.url_of("shop"))
-    processor = job_processor(migrated, app, work, transaction=True)
-    migrated.set_password("shop", "second-secret")
+    app = Application(site, driver, site.url_of("shop"))
+    processor = job_processor(site, app, work, transaction=True)
+    site.set_password("shop", "second-secret")
 
     assert processor.process([delivery("work")]) == ["retry"]
     with pytest.raises(LoginRejected):
         processor.check_database()
 
 
-def test_rejection_of_another_login_is_the_jobs_own_failure(migrated):
-    app = Application(migrated, "psycopg", migrated.url_of("shop"))
-    other = migrated.url_of("shop").replace("first-secret", "wrong-secret")
-    processor = job_processor(migrated, app, lambda _job: psycopg.connect(other))
+def test_rejection_of_another_login_is_the_jobs_own_failure(site):
+    app = Application(site, "psycopg", site.url_of("shop"))
+    other = site.url_of("shop").replace("first-secret", "wrong-secret")
+    processor = job_processor(site, app, lambda _job: psycopg.connect(other))
 
     assert processor.process([delivery("work")]) == ["dead"]
     processor.check_database()
 
 
 @pytest.mark.parametrize("change", ["PASSWORD 'second-secret'", "CONNECTION LIMIT 0"])
-def test_restart_is_not_requested_unless_the_workers_own_login_works(migrated, change):
-    app = Application(migrated, "psycopg", migrated.url_of("shop"))
-    processor = job_processor(migrated, app, lambda _job: app.add_note("ran"))
-    migrated.set_password("shop", "second-secret")
+def test_restart_is_not_requested_unless_the_workers_own_login_works(site, change):
+    app = Application(site, "psycopg", site.url_of("shop"))
+    processor = job_processor(site, app, lambda _job: app.add_note("ran"))
+    site.set_password("shop", "second-secret")
     assert processor.process([delivery("work")]) == ["retry"]
 
-    migrated.connection.execute(f"ALTER ROLE worker {change}")
+    site.connection.execute(f"ALTER ROLE worker {change}")
     with pytest.raises(DatabaseUnavailable) as raised:
         processor.check_database()
     assert not isinstance(raised.value, LoginRejected)
@@ -145,33 +152,33 @@ def running(worker):
 
 
 @pytest.mark.parametrize("driver", ["psycopg", "asyncpg"])
-def test_only_a_rejected_login_stalls_the_worker(migrated, redis_url, prefix, caplog, driver):
-    app = Application(migrated, driver, migrated.url_of("shop"))
+def test_only_a_rejected_login_stalls_the_worker(site, redis_url, prefix, caplog, driver):
+    app = Application(site, driver, site.url_of("shop"))
     consumer = app.consumer()
     consumer.on("work")(app.adapted(lambda _event: None))
     settings = ConsumerSettings(
-        database_url=migrated.url_of("worker"), redis_url=redis_url, key_prefix=prefix, backoff_max_seconds=0.05
+        database_url=site.url_of("worker"), redis_url=redis_url, key_prefix=prefix, backoff_max_seconds=0.05
     )
     attempts = []
     sqlalchemy.event.listen(app.engine, "do_connect", lambda *_: attempts.append(1))
-    migrated.connection.execute("ALTER ROLE shop CONNECTION LIMIT 0")
+    site.connection.execute("ALTER ROLE shop CONNECTION LIMIT 0")
 
     with running(Worker(consumer, settings)) as heartbeat:
         eventually(lambda: len(attempts) > 3)
         assert heartbeat.check("worker", 3600).why == "PostgreSQL is unavailable or rejected a statement"
 
-        migrated.set_password("shop", "second-secret")
+        site.set_password("shop", "second-secret")
         eventually(lambda: heartbeat.check("worker", 3600).why == REASON)
         eventually(lambda: heartbeat.check("worker", 1).status == "stands still")
 
-        migrated.connection.execute("ALTER ROLE shop CONNECTION LIMIT -1 PASSWORD 'first-secret'")
+        site.connection.execute("ALTER ROLE shop CONNECTION LIMIT -1 PASSWORD 'first-secret'")
         eventually(lambda: heartbeat.check("worker", 3600).status == "ok")
     assert len([each for each in caplog.records if each.levelname == "ERROR" and REASON in each.getMessage()]) == 1
 
 
 @pytest.mark.parametrize("pool", [False, {"timeout": 0.2}], ids=["plain", "pool"])
-def test_django_job_waits_while_the_login_is_rejected(migrated, tmp_path, redis_url, prefix, pool):
-    with DjangoProject(tmp_path, migrated.url, redis_url, prefix) as project:
+def test_django_job_waits_while_the_login_is_rejected(site, tmp_path, redis_url, prefix, pool):
+    with DjangoProject(tmp_path, site.url, redis_url, prefix) as project:
         options = {"user": "shop", "password": "outdated-secret", "pool": pool}
         project.configure(f"DATABASES['default']['OPTIONS'] |= {options}")
         shown = project.shell(f"""
@@ -183,7 +190,7 @@ def test_django_job_waits_while_the_login_is_rejected(migrated, tmp_path, redis_
 
             consumer = Consumer("bank", queues=["bank"], database="default", retry=Retry(attempts=1))
             consumer.job("work", transaction=False)(lambda job: write("ran"))
-            processor = Processor(consumer, engine({migrated.url!r}, "test"))
+            processor = Processor(consumer, engine({site.url!r}, "test"))
             show(*processor.process([delivery("work")]))
             try:
                 processor.check_database()
@@ -223,7 +230,7 @@ def test_django_task_runs_after_the_restart(site, tmp_path, redis_url, prefix, t
             status, loops = health(port)
             return status == 503 and REASON in [loop["why"] for loop in loops.values()]
 
-        eventually(asks_for_restart)
+        eventually(asks_for_restart, poll_seconds=0.2)
         worker.terminate()
         worker.wait(60)
         project.start("outbox_worker")
