@@ -35,8 +35,7 @@ def starts(site: ConsumerHarness) -> Counter[str]:
 
 
 def dead_letters(site: ConsumerHarness) -> dict[str, tuple[str, str]]:
-    with site.connect() as connection:
-        rows = connection.execute("SELECT event_id::text, reason, error FROM public.dead_letters").fetchall()
+    rows = site.polling.rows("SELECT event_id::text, reason, error FROM public.dead_letters")
     return {event_id: (reason, error) for event_id, reason, error in rows}
 
 
@@ -55,7 +54,7 @@ def assert_new_events_are_processed(site: ConsumerHarness, while_: Callable[[], 
         eventually(lambda: effects(site)[event])
         return not while_()
 
-    eventually(finished, 300)
+    eventually(finished, 300, poll_seconds=0.2)
 
 
 # --- poison messages ---

@@ -1,6 +1,5 @@
 """A worker's handlers record in the schemas that the worker was given."""
 
-import subprocess
 import sys
 
 import psycopg
@@ -8,6 +7,7 @@ import pytest
 
 from outbox import Event, Writer
 from outbox.migrate import migrate
+from tests.support.forkserver import Child
 from tests.support.terminal import environment
 from tests.support.waiting import eventually
 
@@ -36,7 +36,7 @@ def test_handler_follows_the_env_file_and_the_schema_option(tmp_path, database_u
     relay = ["outbox", "--env-file=staging.env", "relay"]
     worker = ["consumer", "--env-file=staging.env", "run", "shop:shop", "--schema=staging"]
     processes = [
-        subprocess.Popen([sys.executable, "-m", *command], cwd=tmp_path, env=environment() | variables)
+        Child([sys.executable, "-m", *command], cwd=tmp_path, env=environment() | variables)
         for command in (relay, worker)
     ]
     try:

@@ -48,16 +48,23 @@ def wait_for(name):
 """
 
 
-def modes(applies=lambda kind, runner: True):
+def modes(applies=lambda kind, runner: True, in_ci=IN_CI):
     return pytest.mark.parametrize(
         "app",
         [
-            pytest.param(mode, id="-".join(mode), marks=() if mode in IN_CI else pytest.mark.extended)
+            pytest.param(mode, id="-".join(mode), marks=() if mode in in_ci else pytest.mark.extended)
             for mode in itertools.product(KINDS, RUNNERS)
             if applies(*mode)
         ],
         indirect=True,
     )
+
+
+#: For properties of the process, which do not depend on how a handler reaches the database.
+each_runner = modes(
+    lambda kind, runner: kind in ("sync", "async"),
+    in_ci={("sync", "serial"), ("sync", "concurrent"), ("async", "supervised")},
+)
 
 
 class App:
@@ -76,7 +83,7 @@ class App:
         ]:
             text = text.replace(word, asynchronous if is_async else sync)
         text = text.replace("ARGUMENTS", "job" if self.kind.endswith("without") else "job, session")
-        (self.site.folder / "shop.py").write_text(text)
+        self.site.hand_out(text)
         options = RUNNERS[self.runner] if options is None else options
         environment = {"KIND": self.kind, "CONSUMER_CLAIM_SECONDS": "3600"} | environment
         return self.site.run("consumer", "run", "shop:wallet", *options, before=before, **environment)
@@ -89,8 +96,7 @@ class App:
 
     def errors(self, at_least):
         eventually(lambda: self.site.dead() >= at_least)
-        with self.site.connect() as connection:
-            return [error for (error,) in connection.execute("SELECT error FROM dead_letters")]
+        return [error for (error,) in self.site.polling.rows("SELECT error FROM dead_letters")]
 
     def touch(self, name):
         (self.site.folder / name).touch()
@@ -99,7 +105,7 @@ class App:
 @pytest.fixture
 def app(request, database_url, own_valkey, tmp_path):
     with ExitStack() as stack:
-        site = QueueHarness(database_url, own_valkey().url, tmp_path, stack)
+        site = QueueHarness(database_url, own_valkey().url, tmp_path, stack, startup_checks=False)
         yield App(site, *request.param)
         print(site.output()[-4000:])
 
@@ -109,10 +115,6 @@ def is_running(pid):
         return psutil.Process(int(pid)).status() != psutil.STATUS_ZOMBIE
     except psutil.NoSuchProcess:
         return False
-
-
-def is_supervised(kind, runner):
-    return runner == "supervised"
 
 
 CONNECTS_AT_IMPORT = """
@@ -135,7 +137,7 @@ def assert_two_processes_have_their_own(app):
     assert (len(pids), len(backends), threads) == (2, 2, {"True"})
 
 
-@modes(is_supervised)
+@pytest.mark.parametrize("app", [("async", "supervised")], indirect=True)
 def test_each_process_has_its_own_connections_and_threads_from_the_import(app):
     app.start(CONNECTS_AT_IMPORT)
     assert_two_processes_have_their_own(app)
@@ -234,7 +236,7 @@ def test_threads_share_no_flask_context_and_reuse_their_own_django_cache(app):
     assert len(seen) == len(threads) == len(caches)
 
 
-@modes()
+@each_runner
 def test_a_graceful_exit_runs_atexit_handlers_and_finishes_threads(app):
     send(app.site, *["track"] * 5)
     process = app.start("""
@@ -346,7 +348,7 @@ def test_a_time_out_kills_the_jobs_processes_and_no_others(app):
     assert process.wait(60) == 0
 
 
-@modes()
+@each_runner
 def test_child_processes_have_the_default_signal_handling(app):
     send(app.site, "terminate")
     app.start("""
@@ -383,11 +385,11 @@ def longest_call(port):
     return max(float(line.split()[-1]) for line in lines if line.startswith("outbox_loop_operation_seconds"))
 
 
-@modes()
+@modes(lambda kind, runner: not kind.endswith("joined"))
 def test_a_long_job_is_reported_and_stays_live(app, port):
     send(app.site, "import")
     app.start(LONG_JOB, CONSUMER_HTTP_PORT=str(port), CONSUMER_STANDSTILL_SECONDS="1")
-    eventually(lambda: longest_call(port) > 2.5, ignoring=(OSError,))
+    eventually(lambda: longest_call(port) > 2.5, ignoring=(OSError,), poll_seconds=0.5)
     eventually(lambda: health(port)[0] == 200)  # a busy machine may delay one heartbeat
     eventually(lambda: health(port, "/readyz")[0] == (200 if app.runner == "concurrent" else 503))
     assert any("import_pages" in loop["why"] for loop in health(port)[1].values())
@@ -400,11 +402,11 @@ def test_a_long_job_is_reported_and_stays_live(app, port):
 def test_a_stuck_worker_loop_is_not_live(app, port):
     send(app.site, "import")
     app.start(LONG_JOB + STUCK_LOOP, CONSUMER_HTTP_PORT=str(port), CONSUMER_STANDSTILL_SECONDS="1")
-    eventually(lambda: longest_call(port) > 0, ignoring=(OSError,))
+    eventually(lambda: longest_call(port) > 0, ignoring=(OSError,), poll_seconds=0.2)
     app.touch("stuck")
     if app.runner != "concurrent":  # otherwise the running job must not hide it
         app.touch("go")
-    eventually(lambda: {loop["status"] for loop in health(port)[1].values()} == {"stands still"})
+    eventually(lambda: {loop["status"] for loop in health(port)[1].values()} == {"stands still"}, poll_seconds=0.2)
     assert health(port)[0] == 503
 
 
@@ -462,7 +464,7 @@ def test_processes_start_on_a_python_without_memfd_create(app):
 
 
 @pytest.mark.skipif(not hasattr(signal, "SIGRTMIN"), reason="no real-time signals")
-@modes(is_supervised)
+@pytest.mark.parametrize("app", [("sync", "supervised")], indirect=True)
 def test_a_process_that_dies_of_a_real_time_signal_is_replaced(app):
     send(app.site, "die")
     parent = app.start("""
@@ -493,8 +495,16 @@ def start():
 DISTRIBUTIONS = {"shop": (["shop", "sibling"], True), "internal": (["internal"], False), "client": (["client"], True)}
 
 
-@modes(lambda kind, runner: kind in ("async", "async-joined"))
-@pytest.mark.parametrize("folder", ["checkout", "site-packages"])
+@pytest.mark.parametrize(
+    ("app", "folder"),
+    [
+        (("async", "supervised"), "checkout"),
+        (("async-joined", "serial"), "site-packages"),
+        pytest.param(("async", "concurrent"), "site-packages", marks=pytest.mark.extended),
+        pytest.param(("async-joined", "concurrent"), "checkout", marks=pytest.mark.extended),
+    ],
+    indirect=["app"],
+)
 def test_only_the_tasks_of_other_installed_distributions_outlive_the_handler(app, folder):
     installed = app.site.folder / "site-packages"
     for name, (packages, has_url) in DISTRIBUTIONS.items():

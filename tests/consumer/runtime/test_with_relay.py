@@ -179,7 +179,7 @@ def test_health_covers_the_relay(site, port, options):
     eventually(lambda: health(port, "/readyz")[0] == 200, ignoring=(OSError,))
     eventually(lambda: b"outbox_relay_standing_by" in http_request(relay_port, "/metrics")[1], ignoring=(OSError,))
     relay_of(process).send_signal(signal.SIGSTOP)
-    eventually(lambda: health(port)[1]["relay"]["status"] == "stands still")
+    eventually(lambda: health(port)[1]["relay"]["status"] == "stands still", poll_seconds=0.25)
     assert health(port)[0] == 503
 
 
