@@ -1,5 +1,7 @@
 """Consumers with a database each that join and leave one topic. They run in the test's thread."""
 
+from functools import cached_property
+
 import pytest
 
 from consumer import Consumer
@@ -19,8 +21,11 @@ class Services:
         self.database = scene.production
         self.relay = scene.relay
         self.workers = []
-        self._other_database = scene.database()
         self.restart_relay()
+
+    @cached_property
+    def _other_database(self):
+        return self.scene.database()
 
     def restart_relay(self, **options):
         self.relay.close()

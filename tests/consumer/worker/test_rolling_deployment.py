@@ -69,7 +69,7 @@ def test_new_enum_value(site, joined, concurrency):
     for n in range(1, 7):
         add(n, "refunded" if n % 2 else "paid")
     add(7, "lost", key="B")
-    eventually(lambda: site.state()[0] == 7 and site.dead() == 1 and site.waiting() == 0, 120)
+    eventually(lambda: site.state()[0] == 7 and site.dead() == 1 and site.waiting() == 0, 120, poll_seconds=0.2)
     assert site.polling.rows("SELECT amount FROM public.effects ORDER BY xmin::text::bigint") == [
         (n,) for n in range(7)
     ]
@@ -90,7 +90,7 @@ def test_new_task_argument(site):
         site.lists.enqueue(added[-1:])
         return "cannot read a payload" in site.output()
 
-    eventually(old_worker_has_taken_one)
-    eventually(lambda: site.statuses() == {"completed": len(added)}, 120)
+    eventually(old_worker_has_taken_one, poll_seconds=0.1)
+    eventually(lambda: site.statuses() == {"completed": len(added)}, 120, poll_seconds=0.2)
     assert (site.folder / "notified").read_text() == "x" * len(added)
     assert site.dead() == 0

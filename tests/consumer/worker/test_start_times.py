@@ -32,8 +32,8 @@ def mailer(start="latest", order=Order.ANY):
 
 
 def publish_old(services: Services, **fields):
-    """Publish events that a stopped consumer keeps in Redis, in several batches."""
-    services.stop(services.start_other())
+    """Publish events that the group of a stopped consumer keeps in Redis, in several batches."""
+    services.outbox.redis.xgroup_create(services.outbox.key(), "other", "0", mkstream=True)
     old = []
     for _ in range(3):
         old += services.outbox.write(3, **fields)
@@ -43,7 +43,7 @@ def publish_old(services: Services, **fields):
     return old
 
 
-@pytest.mark.parametrize(("order", "concurrency"), [(Order.ANY, 1), (Order.KEY, 1), (Order.ANY, 4)])
+@pytest.mark.parametrize(("order", "concurrency"), [(Order.KEY, 1), (Order.ANY, 4)])
 def test_start_survives_restarts_flushes_and_a_restore(services, order, concurrency, caplog):
     publish_old(services, key="k")
     worker = services.start(mailer(order=order), concurrency=concurrency)

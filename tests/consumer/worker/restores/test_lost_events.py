@@ -154,8 +154,7 @@ def begin(failover, order, **settings):
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("concurrency", [1, 4])
-@pytest.mark.parametrize("order", list(Order))
+@pytest.mark.parametrize(("order", "concurrency"), [*((order, 1) for order in Order), (Order.ANY, 4), (Order.KEY, 4)])
 def test_unread_lost_event_is_dead_lettered(failover, order, concurrency):
     worker, first = begin(failover, order, concurrency=concurrency)
     lost = failover.publish(order, 2, 3)

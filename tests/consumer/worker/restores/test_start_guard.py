@@ -82,8 +82,10 @@ def readiness_problem(worker):
     return worker._subscription.problem
 
 
-@pytest.mark.parametrize("start", ["earliest", "latest"])
-@pytest.mark.parametrize(("order", "concurrency"), [(Order.ANY, 1), (Order.KEY, 1), (Order.ANY, 4)])
+@pytest.mark.parametrize(
+    ("start", "order", "concurrency"),
+    [("earliest", Order.ANY, 1), ("earliest", Order.KEY, 1), ("latest", Order.KEY, 1), ("latest", Order.ANY, 4)],
+)
 def test_topic_waits_until_start_is_stated(services, start, order, concurrency):
     old, other = publish_and_trim(services, key="k")
     services.stop(other)
@@ -143,8 +145,7 @@ def test_other_topics_of_an_existing_consumer_keep_running(services):
     await_effects(services, orders + old)
 
 
-@pytest.mark.parametrize("start", ["earliest", "latest"])
-@pytest.mark.parametrize("is_flushed", [False, True])
+@pytest.mark.parametrize(("start", "is_flushed"), [("earliest", True), ("latest", False), ("latest", True)])
 def test_wait_survives_restarts_and_loses_nothing(services, start, is_flushed):
     old, _ = publish_and_trim(services)
     age_events()

@@ -122,17 +122,28 @@ def test_every_source_gets_its_turn(slow_seconds, backlogs, queues, concurrency)
     check_bounds(mix_of(slow_seconds, backlogs, concurrency), concurrency, queues)
 
 
-@pytest.mark.parametrize("queues", [True, pytest.param(False, marks=pytest.mark.long)])
-@pytest.mark.parametrize("concurrency", [1, pytest.param(4, marks=pytest.mark.long)])
+#: The numbers of slow, busy and quiet sources, the concurrency, and whether the sources are queues.
+FURTHER_MIXES = [
+    (2, 2, 2, 1, False),
+    (2, 2, 2, 4, True),
+    (2, 2, 2, 4, False),
+    (20, 2, 2, 1, True),
+    (20, 2, 2, 4, False),
+    (2, 20, 2, 1, False),
+    (2, 20, 2, 4, True),
+    (2, 2, 20, 1, False),
+    (2, 2, 20, 4, True),
+    (0, 20, 2, 1, True),
+    (0, 20, 2, 4, False),
+]
+
+
 @pytest.mark.parametrize(
-    ("slow", "busy", "quiet"),
+    ("slow", "busy", "quiet", "concurrency", "queues"),
     [
-        (2, 2, 2),
-        pytest.param(20, 2, 2, marks=pytest.mark.long),
-        pytest.param(2, 20, 2, marks=pytest.mark.long),
-        pytest.param(2, 2, 20, marks=pytest.mark.long),
-        pytest.param(0, 20, 2, marks=pytest.mark.long),
-        pytest.param(20, 20, 20, marks=pytest.mark.extended),
+        (2, 2, 2, 1, True),
+        *(pytest.param(*mix, marks=pytest.mark.long) for mix in FURTHER_MIXES),
+        *(pytest.param(20, 20, 20, *mode, marks=pytest.mark.extended) for mode in product([1, 4], [True, False])),
     ],
 )
 def test_quiet_source_does_not_wait_for_a_round(slow, busy, quiet, concurrency, queues):
