@@ -19,7 +19,7 @@ from consumer import Consumer
 from outbox import EventType, SettingsError
 from outbox.asyncapi.document import build_document
 from tests.outbox.asyncapi import field_types, sample
-from tests.support import npm
+from tests.support import forkserver, npm
 from tests.support.django_project import DjangoProject
 from tests.support.paths import ROOT
 from tests.support.snippets import shown
@@ -158,11 +158,12 @@ def test_document_is_valid_by_the_official_parser(tmp_path: Path) -> None:
     assert json.loads(output) == [[], len(printed["components"]["messages"])]
 
 
-def run(directory: Path, *modules: str, hash_seed: int = 0) -> subprocess.CompletedProcess[str]:
-    """Run the command without any setting."""
-    environment = {"PATH": os.environ["PATH"], "PYTHONPATH": str(ROOT), "PYTHONHASHSEED": str(hash_seed)}
+def run(directory: Path, *modules: str, hash_seed: int | None = None) -> subprocess.CompletedProcess[str]:
+    """Run the command without any setting. A hash seed needs a new interpreter."""
+    environment = {"PATH": os.environ["PATH"], "PYTHONPATH": str(ROOT), "PYTHONHASHSEED": str(hash_seed or 0)}
+    start = forkserver.run if hash_seed is None else subprocess.run
     command = [sys.executable, "-P", "-m", "outbox", "asyncapi", *modules]
-    return subprocess.run(command, cwd=directory, env=environment, capture_output=True, text=True, check=False)
+    return start(command, cwd=directory, env=environment, capture_output=True, text=True, check=False)
 
 
 NOISY = """

@@ -22,6 +22,7 @@ from outbox.embedded import PostgresServer, ValkeyServer
 from outbox.errors import NotStarted, SettingsError
 from outbox.postgres import schema as schemas
 from outbox.retry import Stop
+from tests.outbox.installations import install_both
 from tests.support import forkserver
 from tests.support.proxy import Proxy, port_of, through
 from tests.support.relay_harness import ROOT, TOPIC, RelayHarness
@@ -53,9 +54,7 @@ def harness(database_url: str, own_valkey: Callable[..., ValkeyServer]) -> Itera
 def safe_harness(
     own_postgres: Callable[..., PostgresServer], own_valkey: Callable[..., ValkeyServer]
 ) -> Iterator[RelayHarness]:
-    postgres = own_postgres(settings={"fsync": "on"})
-    for branch in ("outbox", "consumer"):
-        schemas.upgrade(postgres.url, branch)  # type: ignore[arg-type]
+    postgres = own_postgres(setup=install_both, settings={"fsync": "on"})
     with RelayHarness(postgres.url, own_valkey().url) as instance:
         yield instance
 

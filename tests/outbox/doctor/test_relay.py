@@ -14,10 +14,10 @@ import pytest
 
 from outbox.doctor import examine
 from outbox.embedded import PostgresServer, ValkeyServer
-from outbox.postgres import schema
 from outbox.postgres.roles import PUBLISHING
 from outbox.settings import RelaySettings
 from outbox.store import read_only_transaction
+from tests.outbox.installations import install_outbox
 from tests.support import forkserver
 from tests.support.outbox_findings import GROUP, redis_client, single
 from tests.support.relay_harness import TOPIC, RelayHarness, drain
@@ -42,10 +42,9 @@ def test_exit_code_and_output_follow_the_worst_finding(
     own_postgres: Callable[..., PostgresServer], own_valkey: Callable[..., ValkeyServer]
 ) -> None:
     database, server = (
-        own_postgres(settings={"fsync": "on"}),
+        own_postgres(setup=install_outbox, settings={"fsync": "on"}),
         own_valkey(settings={"maxmemory": "1gb", "appendonly": "yes"}),
     )
-    schema.upgrade(database.url, "outbox")
     with RelayHarness(database.url, server.url) as harness:
         harness.write(3)
         drain(harness.relay())

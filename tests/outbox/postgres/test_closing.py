@@ -24,6 +24,7 @@ from outbox.postgres.caller_migration import upgrade_step
 from outbox.postgres.closing import Choices
 from outbox.postgres.partitions import Partitions
 from outbox.settings import RelaySettings
+from tests.outbox.installations import statements_until
 from tests.outbox.postgres.test_access import site  # noqa: F401 - a fixture
 from tests.outbox.recorded_tables.test_snapshot_privileges import PATIENTS, RECORD_PATIENTS, rows_from_reader
 from tests.support import cached_cli
@@ -73,9 +74,7 @@ ROUTES = with_command, with_script, in_own_transaction, with_alembic, as_django_
 def install_0_8_0(site):
     """Create the tables with the default privileges that 0.8.0 left on them."""
     for branch in BRANCHES:
-        statements = schema.upgrade_statements(branch)
-        later = schema.upgrade_statements(branch, since=f"{branch}_0021")
-        site.db.execute("".join(statements[: -len(later)]).encode())
+        site.db.execute("".join(statements_until(branch, f"{branch}_0021")).encode())
     assert revisions(site) == ("outbox_0021", "consumer_0021")
 
 

@@ -19,10 +19,10 @@ from consumer.worker import Worker
 from consumer.worker.maintenance import INTERVAL_SECONDS
 from outbox import doctor
 from outbox.embedded import PostgresServer
-from outbox.postgres import schema
 from outbox.postgres.partitioned_table import Partition, PartitionedTable
 from outbox.postgres.partitions import Partitions
 from outbox.store import Store
+from tests.outbox.installations import install_outbox
 from tests.outbox.postgres.partitions import age, relay
 from tests.support import loop_clock
 from tests.support.catalog import existing_partitions
@@ -335,8 +335,7 @@ def test_concurrently_detached_partition_is_not_dropped(harness: RelayHarness) -
 def test_partition_in_another_tablespace_is_managed(
     own_postgres: Callable[..., PostgresServer], redis_url: str, prefix: str
 ) -> None:
-    database = own_postgres()
-    schema.upgrade(database.url, "outbox")
+    database = own_postgres(setup=install_outbox)
     with RelayHarness(database.url, redis_url, prefix) as harness:
         Store().partitions.create(harness.db, 1000, 2)
         harness.db.execute("SET allow_in_place_tablespaces = on")

@@ -14,10 +14,10 @@ from consumer.settings import ConsumerSettings
 from outbox import doctor
 from outbox.doctor import preflight
 from outbox.embedded import PostgresServer
-from outbox.postgres import schema
 from outbox.postgres.partitions import Partitions
 from outbox.retry import Stop
 from outbox.settings import RelaySettings
+from tests.outbox.installations import install_outbox
 from tests.support.migrations import insert
 
 
@@ -50,8 +50,7 @@ def test_doctors_and_startup_warn(
 
 @pytest.mark.long
 def test_moved_rows_are_published_under_the_root(own_postgres: Callable[..., PostgresServer]) -> None:
-    url = own_postgres(settings={"wal_level": "logical"}).url
-    schema.upgrade(url, "outbox")
+    url = own_postgres(setup=install_outbox, settings={"wal_level": "logical"}).url
     with psycopg.connect(url, autocommit=True) as connection:
         insert(connection, 3)
         connection.execute("CREATE PUBLICATION replica FOR ALL TABLES WITH (publish_via_partition_root)")

@@ -15,6 +15,7 @@ from outbox.diagnostics.judge.tables import table_problems
 from outbox.postgres import schema
 from outbox.store.recorded_tables import recorded_tables
 from pytest_outbox import new_database
+from tests.outbox.installations import statements_until
 from tests.outbox.recorded_tables.database import PARTITIONED, PRODUCTS, connect, saved
 from tests.support import cached_cli
 from tests.support.waiting import eventually
@@ -99,11 +100,8 @@ FAULTY = {
 
 def install_release(url, revision=RELEASED_REVISION, since=None):
     """Run the migrations up to a revision, by default that of 0.6.0."""
-    statements = schema.upgrade_statements("outbox", since=since)
-    later = schema.upgrade_statements("outbox", since=revision)
-    assert statements[-len(later) :] == later
     with connect(url) as db:
-        for statement in statements[: -len(later)]:
+        for statement in statements_until("outbox", revision, since):
             db.execute(statement)
         assert db.value("TABLE outbox_schema_version") == revision
 

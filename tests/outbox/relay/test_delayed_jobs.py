@@ -7,6 +7,7 @@ import time
 import uuid
 from collections import Counter
 from collections.abc import Iterator
+from contextlib import closing
 from datetime import UTC, datetime, timedelta
 from typing import Any
 
@@ -25,6 +26,8 @@ from outbox.transport.queue.delays import QueueDelays
 from tests.support.backfill import BackfillHarness, handlers
 from tests.support.ledger_retention import age, aged_id, create_partition
 from tests.support.relay_harness import TOPIC, drain
+
+pytestmark = pytest.mark.usefixtures("maintenance_keeps_its_connection")
 
 QUEUE = f"queue/{TOPIC}"
 CLERK = handlers(queues=[TOPIC])
@@ -58,10 +61,6 @@ class DelayedQueue(BackfillHarness):
             pass
         self.stop(worker)
         return Counter(map(uuid.UUID, self.applied()))
-
-    def expire_outbox(self) -> None:
-        age(self, 60)
-        self.settle()
 
     def make_due(self, job_id: uuid.UUID, seconds: float = 0) -> None:
         due = datetime.now(UTC) + timedelta(seconds=seconds)
@@ -97,10 +96,12 @@ def site(database_url: str, redis_url: str, prefix: str) -> Iterator[DelayedQueu
 def stored(site: DelayedQueue, **options: Any) -> uuid.UUID:
     """Record a long-delayed job and let its outbox row expire."""
     job_id = site.record(**options)
-    site.settle()
-    site.write(1, topic="other")
-    site.settle()
-    site.expire_outbox()
+    with closing(site.new_relay()) as relay:
+        site.settle(relay)
+        site.write(1, topic="other")
+        site.settle(relay)
+        age(site, 60)
+        site.settle(relay)
     assert (site.outbox(QUEUE), site.copies()) == ([], {job_id})
     return job_id
 

@@ -13,6 +13,7 @@ from outbox.postgres import schema as schemas
 from outbox.relay.sleep import Pause
 from outbox.store import wakeups
 from outbox.store.windows import WindowQueries
+from tests.outbox.installations import install_outbox
 from tests.outbox.relay.test_sleep import FOREVER, HOLDERS, INSERT, listener, locked, notifications
 from tests.support import loop_clock
 from tests.support.relay_harness import RelayHarness, drain
@@ -145,8 +146,7 @@ def test_relay_polls_for_a_while_if_commits_queue_in_another_database(
 ):
     poll = WindowQueries.poll
     monkeypatch.setattr(WindowQueries, "poll", lambda *args: replace(poll(*args), has_synchronous_standby=False))
-    url = own_postgres(settings={"synchronous_commit": "local"}).url
-    schemas.upgrade(url, "outbox")
+    url = own_postgres(setup=install_outbox, settings={"synchronous_commit": "local"}).url
     other_url = psycopg.conninfo.make_conninfo(url, dbname="template1")
     with RelayHarness(url, redis_url, prefix) as harness:
         relay = locked(harness)

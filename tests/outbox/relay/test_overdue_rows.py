@@ -91,7 +91,8 @@ def test_a_busy_outbox_only_drops_partitions(site: AgingOutbox) -> None:
     age(site, 4.3)
     oldest = set()
     for _ in range(12):
-        site.pass_days(0.2)
+        age(site, 0.2)
+        site.settle()
         oldest.add(site.one("SELECT min(position) FROM public.outbox"))
     assert oldest == {1, 1000, 2000, 3000}
 

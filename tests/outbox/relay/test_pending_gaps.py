@@ -17,7 +17,7 @@ from outbox.transport.reports import REPORTS_KEY, ConsumerReports
 from tests.support import cached_cli
 from tests.support.backfill import BackfillHarness, handlers
 
-pytestmark = pytest.mark.long
+pytestmark = [pytest.mark.long, pytest.mark.usefixtures("maintenance_keeps_its_connection")]
 
 
 @pytest.fixture

@@ -8,8 +8,8 @@ import psycopg
 import pytest
 
 from outbox.errors import RelayRefused
-from outbox.postgres import schema as schemas
 from outbox.scheduler import QUIET_SECONDS
+from tests.outbox.installations import install_outbox
 from tests.support import loop_clock
 from tests.support.relay_harness import TOPIC, RelayHarness, drain
 from tests.support.waiting import eventually
@@ -77,8 +77,7 @@ def test_data_loss_ends_the_rest_at_the_next_renewal(harness):
 @pytest.mark.long
 @pytest.mark.parametrize("holder", ["stops", "continues"])
 def test_restart_of_postgresql_is_told_from_a_snapshot(own_postgres, redis_url, prefix, monkeypatch, holder):
-    server = own_postgres()
-    schemas.upgrade(server.url, "outbox")
+    server = own_postgres(setup=install_outbox)
     monkeypatch.setattr("outbox.scheduler.QUIET_SECONDS", 0.05)
     with RelayHarness(server.url, redis_url, prefix) as harness:
         relay = harness.relay()

@@ -13,9 +13,9 @@ import pytest
 
 from outbox import record
 from outbox.embedded import PostgresServer
-from outbox.postgres import schema as schemas
 from outbox.relay import Counts
 from outbox.store import Store, Window
+from tests.outbox.installations import install_outbox
 from tests.outbox.relay.groups import assert_all_applied
 from tests.support.relay_harness import TOPIC, RelayHarness, drain
 from tests.support.waiting import eventually, flush_statistics
@@ -44,8 +44,7 @@ def test_new_relay_resumes_after_the_newest_batch(harness: RelayHarness) -> None
 def test_publishing_changes_no_rows_and_writes_little_wal(
     own_postgres: Callable[..., PostgresServer], redis_url: str, prefix: str
 ) -> None:
-    url = own_postgres(settings={"autovacuum": "off", "full_page_writes": "off"}).url
-    schemas.upgrade(url, "outbox")
+    url = own_postgres(setup=install_outbox, settings={"autovacuum": "off", "full_page_writes": "off"}).url
     with RelayHarness(url, redis_url, prefix) as harness:
         relay = harness.relay()
         drain(relay)

@@ -23,6 +23,7 @@ from outbox.settings import RelaySettings
 from outbox.store.batches import BatchQueries
 from outbox.store.windows import WindowQueries
 from outbox.telemetry import Measurement, RoundFailed, Sealed
+from tests.outbox.installations import install_outbox
 from tests.support import loop_clock
 from tests.support.bouncer import Bouncer
 from tests.support.proxy import Proxy, port_of, through
@@ -542,8 +543,7 @@ def test_relay_behind_a_pooler_does_not_take_the_lock(
 def test_producers_can_prepare_transactions(
     own_postgres: Callable[..., PostgresServer], redis_url: str, prefix: str
 ) -> None:
-    url = own_postgres(settings={"max_prepared_transactions": "2"}).url
-    schemas.upgrade(url, "outbox")
+    url = own_postgres(setup=install_outbox, settings={"max_prepared_transactions": "2"}).url
     with RelayHarness(url, redis_url, prefix) as harness, running(relay := harness.relay(), 0.05) as asleep:
         eventually(lambda: relay._sleeper._connection)
         harness.db.execute(f"BEGIN; {INSERT.format('public')}; PREPARE TRANSACTION 'one'")
@@ -570,8 +570,7 @@ def test_producer_needs_no_privilege_on_functions(harness: RelayHarness, functio
 def test_producers_stop_notifying_when_the_queue_fills(
     own_postgres: Callable[..., PostgresServer], redis_url: str
 ) -> None:
-    url = own_postgres().url
-    schemas.upgrade(url, "outbox")
+    url = own_postgres(setup=install_outbox).url
     with RelayHarness(url, redis_url) as harness:
         stuck = harness.connect(autocommit=True)
         stuck.execute("LISTEN filler")
@@ -587,8 +586,7 @@ def test_producers_stop_notifying_when_the_queue_fills(
 def test_producers_do_not_notify_once_a_synchronous_standby_is_named(
     own_postgres: Callable[..., PostgresServer], redis_url: str, prefix: str
 ) -> None:
-    url = own_postgres(settings={"synchronous_commit": "local"}).url
-    schemas.upgrade(url, "outbox")
+    url = own_postgres(setup=install_outbox, settings={"synchronous_commit": "local"}).url
     with RelayHarness(url, redis_url, prefix) as harness:
         heard = listener(harness)
         relay = locked(harness)
@@ -608,8 +606,7 @@ def test_producers_do_not_notify_once_a_synchronous_standby_is_named(
 def test_relay_waits_for_a_synchronous_standby_only_without_the_lock(
     own_postgres: Callable[..., PostgresServer], redis_url: str, prefix: str, is_notified: bool
 ) -> None:
-    url = own_postgres(settings={"synchronous_commit": "on"}).url
-    schemas.upgrade(url, "outbox")
+    url = own_postgres(setup=install_outbox, settings={"synchronous_commit": "on"}).url
     with RelayHarness(url, redis_url, prefix) as harness, ThreadPoolExecutor(1) as pool:
         harness.db.execute("SET synchronous_commit = local")
         relay = locked(harness)

@@ -8,8 +8,8 @@ from typing import Any
 import pytest
 
 from outbox.embedded import PostgresServer
-from outbox.postgres import schema as schemas
 from outbox.store import Connection, Store
+from tests.outbox.installations import install_outbox
 from tests.outbox.store.window_reader import Reader
 from tests.support.relay_harness import TOPIC, RelayHarness
 
@@ -64,8 +64,7 @@ def test_rolled_back_rows_and_subtransactions(harness: RelayHarness) -> None:
 def test_a_prepared_transaction_is_read_when_it_is_committed(
     own_postgres: Callable[..., PostgresServer], redis_url: str
 ) -> None:
-    url = own_postgres(settings={"max_prepared_transactions": "4"}).url
-    schemas.upgrade(url, "outbox")
+    url = own_postgres(setup=install_outbox, settings={"max_prepared_transactions": "4"}).url
     with RelayHarness(url, redis_url) as harness:
         reader, writer = Reader(harness), harness.connect()
         writer.tpc_begin(writer.xid(1, "held", "test"))

@@ -36,6 +36,12 @@ KEYS = {
     "results": "zset",
     "relay": "hash",
 }
+_READERS: dict[bytes, Callable[[Any, str], object]] = {
+    b"hash": lambda client, key: client.hgetall(key),
+    b"list": lambda client, key: client.lrange(key, 0, -1),
+    b"zset": lambda client, key: client.zrange(key, 0, -1, withscores=True),
+    b"string": lambda client, key: client.get(key),
+}
 
 
 #: Each server and a cluster.
@@ -95,18 +101,20 @@ def keys(backend: Queue, stream: str = MAIL) -> dict[str, str]:
     return {key.removeprefix(begin): key for key in found}
 
 
+def for_each_key(backend: Queue, names: dict[str, str], send: Callable[[Any, str], object]) -> dict[str, Any]:
+    """Send one command per key in a single round trip, and return the replies by suffix."""
+    with backend.raw.pipeline(transaction=False) as pipeline:
+        for key in names.values():
+            send(pipeline, key)
+        return dict(zip(names, pipeline.execute(), strict=True))
+
+
 def contents(backend: Queue) -> dict[str, Any]:
     """Return a snapshot of the queue, excluding fields that polling changes."""
-    found: dict[str, Any] = {}
-    for end, key in keys(backend).items():
-        kind = backend.raw.type(key).decode()
-        read = {
-            "hash": backend.raw.hgetall,
-            "list": lambda k: backend.raw.lrange(k, 0, -1),
-            "zset": lambda k: backend.raw.zrange(k, 0, -1, withscores=True),
-            "string": backend.raw.get,
-        }[kind]
-        found[end] = read(key)
+    names = keys(backend)
+    kinds = for_each_key(backend, names, lambda pipeline, key: pipeline.type(key))
+    readers = {names[end]: _READERS[kind] for end, kind in kinds.items()}
+    found = for_each_key(backend, names, lambda pipeline, key: readers[key](pipeline, key))
     for field in (b"asked", b"turn"):
         if isinstance(relay := found.get("relay"), dict):
             relay.pop(field, None)
@@ -132,9 +140,11 @@ def where(backend: Queue) -> dict[str, str]:
     for job_id, place in places:
         assert jobs[job_id][b":status"].decode() == place
         assert b"data" in jobs[job_id]
-    for end, key in keys(backend).items():
-        assert end.startswith("job:") or backend.raw.type(key).decode() == KEYS[end]
-        assert backend.raw.ttl(key) == -1
+    names = keys(backend)
+    others = {end: key for end, key in names.items() if not end.startswith("job:")}
+    kinds = for_each_key(backend, others, lambda pipeline, key: pipeline.type(key))
+    assert {end: kind.decode() for end, kind in kinds.items()}.items() <= KEYS.items()
+    assert set(for_each_key(backend, names, lambda pipeline, key: pipeline.ttl(key)).values()) <= {-1}
     assert backend.transport.inspect(MAIL).missing == 0
     return dict(places)
 
