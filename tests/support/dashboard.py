@@ -5,8 +5,11 @@ from __future__ import annotations
 import re
 import time
 import uuid
+from contextlib import AbstractContextManager
 from datetime import UTC, datetime
+from types import SimpleNamespace
 from typing import Any
+from unittest import mock
 
 import psycopg
 from flask.testing import FlaskClient
@@ -62,6 +65,12 @@ def client(database_url: str | None = None, redis_url: str | None = None, **opti
         database_url=database_url, redis_url=redis_url or f"redis://127.0.0.1:{refusing_port()}", **options
     )
     return create_app(settings, TOKEN, sources=sources).test_client()
+
+
+def stop_cache_clock() -> AbstractContextManager[object]:
+    """During the block, a cached status expires only through an action. Otherwise, pages read one every second."""
+    now = time.monotonic()
+    return mock.patch("outbox.diagnostics.cache.clock", SimpleNamespace(monotonic=lambda: now))
 
 
 def csrf_field(page: TestResponse) -> dict[str, str]:

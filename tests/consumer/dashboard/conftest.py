@@ -3,18 +3,50 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
+from contextlib import ExitStack
+from functools import cache
+from pathlib import Path
 from typing import Any
 
 import flask
 import jinja2
 import psycopg
 import pytest
+from playwright.sync_api import Browser
 
 from consumer import Consumer, Reject
 from consumer.dashboard.cache import CachedQuery
 from outbox import Event, record
-from tests.support.dashboard import UNSAFE_TEXT
+from tests.support.browser import launch_browser
+from tests.support.dashboard import UNSAFE_TEXT, stop_cache_clock
 from tests.support.deadlines import long_diagnostic_timeouts as long_diagnostic_timeouts
+
+_browser_cleanup = ExitStack()
+
+
+@cache
+def _running_browser() -> Browser:
+    return _browser_cleanup.enter_context(launch_browser())
+
+
+@pytest.fixture
+def browser() -> Browser:
+    """One browser for consecutive tests, also across modules."""
+    return _running_browser()
+
+
+@pytest.hookimpl(trylast=True)
+def pytest_runtest_teardown(nextitem: pytest.Function | None) -> None:
+    """Close the browser before any other test, which may need its own event loop."""
+    if nextitem is None or nextitem.path.parent != Path(__file__).parent or "browser" not in nextitem.fixturenames:
+        _running_browser.cache_clear()
+        _browser_cleanup.close()
+
+
+@pytest.fixture
+def lasting_caches() -> Iterator[None]:
+    with stop_cache_clock():
+        yield
 
 
 @pytest.fixture(autouse=True)
@@ -27,8 +59,8 @@ def wait_for_queries(monkeypatch: pytest.MonkeyPatch) -> None:
 @pytest.fixture(autouse=True)
 def _compile_templates_once(monkeypatch: pytest.MonkeyPatch, tmp_path_factory: pytest.TempPathFactory) -> None:
     """Each test creates an application, and compiling its templates takes longer than rendering them."""
-    cache = jinja2.FileSystemBytecodeCache(str(tmp_path_factory.getbasetemp()))
-    monkeypatch.setattr(flask.Flask, "jinja_options", {"bytecode_cache": cache})
+    compiled = jinja2.FileSystemBytecodeCache(str(tmp_path_factory.getbasetemp()))
+    monkeypatch.setattr(flask.Flask, "jinja_options", {"bytecode_cache": compiled})
 
 
 @pytest.fixture

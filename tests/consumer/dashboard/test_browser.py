@@ -16,7 +16,6 @@ from playwright.sync_api import Browser
 
 from tests.consumer.dashboard import example
 from tests.support.browser import PHONE, open_page, serve
-from tests.support.browser import browser as browser
 from tests.support.dashboard import TOKEN, failure_counts
 
 pytestmark = [pytest.mark.long, pytest.mark.xdist_group("browser")]  # one browser for all tests

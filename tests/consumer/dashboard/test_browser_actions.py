@@ -13,16 +13,13 @@ from consumer.worker import Worker
 from tests.consumer.dashboard.test_actions import rows as rows
 from tests.consumer.dashboard.test_job_lists import mailer as mailer
 from tests.consumer.dashboard.test_search import tenants as tenants
-from tests.support.browser import browser as browser
 from tests.support.browser import open_page, serve
 from tests.support.proxy import Proxy
 from tests.support.waiting import eventually
 
-pytestmark = [pytest.mark.long, pytest.mark.xdist_group("browser")]
+pytestmark = [pytest.mark.long, pytest.mark.xdist_group("browser"), pytest.mark.usefixtures("lasting_caches")]
 
 LAPTOP = {"width": 1280, "height": 800}
-#: The page that the second click reaches. After 120 ms, the latency still keeps the old one open.
-either_page = pytest.mark.parametrize("target", ["old", "new"])
 
 
 @contextmanager
@@ -30,14 +27,18 @@ def operator(browser, mailer, path):
     """Yield a page that shows `path`. Its further requests have 100 ms of latency."""
     with serve(*mailer.servers, mailer.prefix) as direct, Proxy(urlsplit(direct).port) as proxy:
         url = f"http://127.0.0.1:{proxy.port}"
-        with open_page(browser, url, viewport=LAPTOP) as page:
-            page.goto(url + path)
+        with open_page(browser, url, path, viewport=LAPTOP) as page:
             proxy.delay_requests_seconds = 0.1
             yield page
 
 
 def double_click(page, label, target):
-    """Click twice where a button is. Return the first message of the page that follows, and the number of POSTs."""
+    """Click twice where a button is. Return the first message of the page that follows, and the number of POSTs.
+
+    Args:
+        target: The page that the second click reaches, "old" or "new". After 120 ms, the latency still keeps the old
+            one open, where one listener guards all forms. On the new one, the layout decides what is clicked.
+    """
     posts = []
     page.on("request", lambda request: request.method == "POST" and posts.append(request.url))
     page.get_by_role("button", name=label).hover()
@@ -55,7 +56,7 @@ def double_click(page, label, target):
     return page.get_by_role("status").first.text_content(), len(posts)
 
 
-@either_page
+@pytest.mark.parametrize("target", ["old", "new"])
 def test_double_click_requeues_one_group(browser, mailer, rows, target):
     for error in ("AError", "BError", "CError"):
         rows.add_dead_letter(uuid.uuid4(), error_class=error, error=f"{error}: no", key=error)
@@ -64,24 +65,22 @@ def test_double_click_requeues_one_group(browser, mailer, rows, target):
     assert rows.numbers() == [1, 3]
 
 
-@either_page
-def test_double_click_pauses_one_consumer(browser, mailer, rows, target):
+def test_double_click_pauses_one_consumer(browser, mailer, rows):
     with closing(Worker(Consumer("reports", queues=["reports"]), mailer.settings)) as worker:
         worker.run_once()
         with operator(browser, mailer, "/consumers/") as page:
-            assert double_click(page, "Pause reports", target) == ("Paused consumer reports.", 1)
+            assert double_click(page, "Pause reports", "new") == ("Paused consumer reports.", 1)
     assert list(list_pauses(rows.db, "public")) == ["reports"]
 
 
-@either_page
-def test_double_click_runs_one_schedule(browser, mailer, rows, target):
+def test_double_click_runs_one_schedule(browser, mailer, rows):
     app = Consumer("reports", queues=["reports"])
     for type in "abc":
         app.periodic(every=timedelta(days=1), type=type)(lambda: None)
     with closing(Worker(app, mailer.settings)) as worker:
         eventually(lambda: worker.run_once() is not None and len(rows.all("TABLE consumer_schedules")) == 3)
         with operator(browser, mailer, "/consumers/reports/") as page:
-            assert double_click(page, "Run now: b", target) == ("Added a run of b.", 1)
+            assert double_click(page, "Run now: b", "new") == ("Added a run of b.", 1)
     assert rows.all("SELECT type FROM message_failures") == [("b",)]
 
 

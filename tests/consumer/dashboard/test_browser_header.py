@@ -3,7 +3,6 @@
 import pytest
 
 from tests.support.browser import PHONE, open_page, serve_wsgi
-from tests.support.browser import browser as browser
 from tests.support.dashboard import client
 
 pytestmark = [pytest.mark.long, pytest.mark.xdist_group("browser")]

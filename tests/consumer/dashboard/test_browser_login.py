@@ -4,7 +4,6 @@ import pytest
 from playwright.sync_api import expect
 
 from consumer.ledger.pauses import list_pauses
-from tests.support.browser import browser as browser
 from tests.support.browser import open_page, serve
 from tests.support.dashboard import TOKEN
 
@@ -28,10 +27,8 @@ def test_login_form_of_a_second_tab_reaches_the_overview(browser, database_url):
 
 
 def test_first_tab_works_after_the_token_link_is_opened_again(browser, database_url, dead_letters):
-    with serve(database_url) as url, open_page(browser, url) as first:
-        first.context.clock.install(time=0)
-        first.context.clock.pause_at(3600)  # a refresh would renew the forms
-        first.goto(f"{url}/consumers/")
+    """The clock is stopped, because a refresh would renew the forms."""
+    with serve(database_url) as url, open_page(browser, url, "/consumers/", stop_clock=True) as first:
         cookies = first.context.cookies()
 
         second = first.context.new_page()

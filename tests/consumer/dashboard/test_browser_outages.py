@@ -10,7 +10,6 @@ from playwright.sync_api import expect
 from outbox import Job, jobs
 from outbox.postgres import schema
 from tests.consumer.dashboard.test_job_lists import Mailer
-from tests.support.browser import browser as browser
 from tests.support.browser import open_page, serve
 from tests.support.dead_letter_commands import DeadLetterCommands
 from tests.support.proxy import Proxy
@@ -35,11 +34,12 @@ def test_open_pages_report_that_postgresql_has_stopped(browser, own_postgres, re
     rows = DeadLetterCommands(server.url)
     with rows.db:
         rows.add_dead_letter()
-    with serve(server.url, redis_url, prefix) as url, open_page(browser, url) as overview:
+    with serve(server.url, redis_url, prefix) as url, open_page(browser, url, stop_clock=True) as overview:
         paths = ["/topics", "/consumers/", "/consumers/wallet/", "/workers", "/dead/wallet/", "/jobs/", "/doctor"]
         pages = [overview, *(tab(overview, url + path) for path in paths)]
         assert UNAVAILABLE not in [page.title() for page in pages]
         server.stop()
+        overview.clock.resume()
         for page in pages:
             expect(page).to_have_title(UNAVAILABLE, **PATIENT)
             expect(page.locator("body")).to_contain_text("PostgreSQL", use_inner_text=True)
@@ -58,13 +58,13 @@ def test_pages_that_are_opened_during_an_outage_recover_but_an_action_is_not_rep
     for branch in ("outbox", "consumer"):
         schema.upgrade(postgres.url, branch)
     mailer = Mailer(postgres.url, redis.url, "")
-    with closing(mailer.worker), serve(postgres.url, redis.url) as url, open_page(browser, url) as overview:
-        action = tab(overview, f"{url}/consumers/")
-        overview.goto("about:blank")
+    with closing(mailer.worker), serve(postgres.url, redis.url) as url, open_page(browser, url, "/topics") as first:
+        action = tab(first, f"{url}/consumers/")
+        first.goto("about:blank")  # it would log each failed request, which only the other tabs may do
         postgres.stop()
         with action.expect_navigation():
             action.get_by_role("button", name="Pause mailer").click()
-        doctor, consumers, queue = (tab(overview, url + path) for path in ("/doctor", "/consumers/", "/jobs/mail/"))
+        doctor, consumers, queue = (tab(first, url + path) for path in ("/doctor", "/consumers/", "/jobs/mail/"))
         for page in (action, doctor, consumers, queue):
             expect(page.locator("main")).to_contain_text("PostgreSQL")
         postgres.start()
@@ -75,7 +75,7 @@ def test_pages_that_are_opened_during_an_outage_recover_but_an_action_is_not_rep
 
         redis.stop()
         expect(doctor.locator("main")).to_contain_text("Redis is unavailable", **PATIENT)
-        search = tab(overview, f"{url}/event?id=send_receipt")
+        search = tab(first, f"{url}/event?id=send_receipt")
         expect(search.locator("#outage")).to_contain_text("Redis is unavailable", **PATIENT)
         with search.expect_navigation():
             redis.start()
@@ -102,8 +102,7 @@ def test_open_pages_report_that_the_dashboard_hangs(browser, database_url, redis
 def test_pages_of_jobs_report_that_redis_has_stopped(browser, database_url, own_valkey):
     server = own_valkey()
     jobs.enqueue(server.url, job := Job(queue="mail", type="send", payload={}))
-    with serve(database_url, server.url) as url, open_page(browser, url) as page:
-        page.goto(f"{url}/jobs/mail/{job.id}")
+    with serve(database_url, server.url) as url, open_page(browser, url, f"/jobs/mail/{job.id}") as page:
         selecting = tab(page, f"{url}/jobs/mail/")
         selecting.get_by_role("checkbox").check()
         expect(selecting.get_by_text("does not refresh")).to_be_visible()

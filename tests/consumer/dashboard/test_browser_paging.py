@@ -12,18 +12,14 @@ from consumer.dashboard import consumers, dead_letters
 from consumer.dashboard import jobs as job_pages
 from tests.consumer.dashboard.test_job_lists import form
 from tests.consumer.dashboard.test_job_lists import mailer as mailer
-from tests.support.browser import browser as browser
 from tests.support.browser import open_page, serve
 
-pytestmark = [pytest.mark.long, pytest.mark.xdist_group("browser")]
+pytestmark = [pytest.mark.long, pytest.mark.xdist_group("browser"), pytest.mark.usefixtures("lasting_caches")]
 
 
 @contextmanager
 def open_list(browser, mailer, path):
-    with serve(*mailer.servers, mailer.prefix) as url, open_page(browser, url) as page:
-        page.clock.install(time=0)
-        page.clock.pause_at(1)
-        page.goto(url + path)
+    with serve(*mailer.servers, mailer.prefix) as url, open_page(browser, url, path, stop_clock=True) as page:
         yield page
 
 

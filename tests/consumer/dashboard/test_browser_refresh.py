@@ -14,13 +14,11 @@ from consumer.ledger.pauses import Pauses
 from tests.consumer.dashboard.test_actions import LATER, dead, schedule, waiting
 from tests.consumer.dashboard.test_actions import rows as rows
 from tests.consumer.dashboard.test_job_lists import mailer as mailer
-from tests.support.browser import browser as browser
 from tests.support.browser import open_page, serve
-from tests.support.dashboard import TOKEN
 from tests.support.forms import confirm
 from tests.support.waiting import eventually
 
-pytestmark = [pytest.mark.long, pytest.mark.xdist_group("browser")]
+pytestmark = [pytest.mark.long, pytest.mark.xdist_group("browser"), pytest.mark.usefixtures("lasting_caches")]
 
 POLL_INTERVAL_MS = 2000
 #: A refresh ends by setting the timer of the next one.
@@ -37,11 +35,7 @@ WATCH_TIMER = """() => {
 @contextmanager
 def operator(browser, mailer, path):
     """Yield a page that shows `path`, and whose clock is stopped."""
-    with serve(*mailer.servers, mailer.prefix) as url, open_page(browser, url, log_in=False) as page:
-        page.clock.install(time=0)
-        page.clock.pause_at(3600)
-        assert page.request.get(f"{url}/login?token={TOKEN}", max_redirects=0).status == 303
-        page.goto(url + path)
+    with serve(*mailer.servers, mailer.prefix) as url, open_page(browser, url, path, stop_clock=True) as page:
         yield page
 
 
@@ -263,6 +257,7 @@ def test_selected_jobs_are_the_ones_confirmed(browser, rows, mailer):
         expect(page.get_by_label("Filter")).to_contain_text(job_id)
 
 
+@pytest.mark.parametrize("lasting_caches", [None], ids=["expiring caches"])
 def test_headline_is_never_withheld(browser, rows, mailer):
     mailer.enqueue("send_receipt")
     with operator(browser, mailer, "/") as page:

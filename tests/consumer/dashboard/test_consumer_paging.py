@@ -9,10 +9,9 @@ from consumer import Consumer, Order, Retry
 from consumer.dashboard import consumers
 from outbox import Event, record
 from tests.support.browser import PHONE, open_page, serve
-from tests.support.browser import browser as browser
 from tests.support.dashboard import client, log_in
 
-pytestmark = pytest.mark.usefixtures("four_blocked_keys")
+pytestmark = pytest.mark.usefixtures("four_blocked_keys", "lasting_caches")
 
 
 @pytest.fixture
@@ -34,8 +33,7 @@ def four_blocked_keys(database_url, outbox_run, monkeypatch):
 @pytest.mark.xdist_group("browser")
 @pytest.mark.parametrize(("title", "cells"), [("blocked keys", "th a"), ("waiting events", "[data-label=Key]")])
 def test_links_reach_every_row_on_a_phone(browser, database_url, title, cells):
-    with serve(database_url) as url, open_page(browser, url, viewport=PHONE) as page:
-        page.goto(f"{url}/consumers/wallet/")
+    with serve(database_url) as url, open_page(browser, url, "/consumers/wallet/", viewport=PHONE) as page:
         page.get_by_text("Each event").click()
         keys = page.locator(f"#blocked + table {cells}" if title == "blocked keys" else f"#events {cells}")
         first = keys.all_inner_texts()

@@ -13,7 +13,7 @@ from tests.outbox.diagnostics.test_trace_history import browse, consume, event, 
 from tests.outbox.diagnostics.test_trace_history import team as team
 from tests.support.forms import link
 
-pytestmark = pytest.mark.long
+pytestmark = [pytest.mark.long, pytest.mark.usefixtures("lasting_caches")]
 
 
 def search(browser, text):

@@ -30,7 +30,6 @@ from tests.consumer.dashboard.test_databases import mailer_url as mailer_url
 from tests.consumer.dashboard.test_databases import with_schema
 from tests.consumer.dashboard.test_job_lists import Mailer
 from tests.support import cached_cli
-from tests.support.browser import browser as browser
 from tests.support.browser import open_page, serve_wsgi
 from tests.support.dashboard import TOKEN, client, log_in
 from tests.support.dead_letter_commands import DeadLetterCommands
@@ -172,6 +171,7 @@ def test_mounted_dashboard_refreshes_and_resumes_a_consumer_in_another_database(
         assert not list_pauses(database, "mail")
 
 
+@pytest.mark.usefixtures("lasting_caches")
 def test_operator_role_may_do_every_action_and_monitor_role_none(own_postgres, redis_url, prefix):
     server = own_postgres()
     with ExitStack() as stack:

@@ -14,7 +14,6 @@ from outbox.transport import Router
 from outbox.transport.workers import HandlerTotals, WorkerReport
 from tests.consumer.dashboard.example import SOURCES
 from tests.support.browser import PHONE, open_page, serve
-from tests.support.browser import browser as browser
 from tests.support.consumer_harness import site as site
 from tests.support.dashboard import UNSAFE_TEXT, client, log_in
 from tests.support.waiting import eventually

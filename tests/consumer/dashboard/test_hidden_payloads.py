@@ -102,6 +102,7 @@ def markers(pages):
 
 
 @pytest.mark.long
+@pytest.mark.usefixtures("lasting_caches")
 def test_no_page_reveals_a_payload(site):
     # One application, so that both users share its caches.
     browser = Client(wsgi_app(secret_key=KEY, authorize=lambda environ: environ["HTTP_ACCESS"], settings=site))

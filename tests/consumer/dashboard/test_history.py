@@ -15,9 +15,8 @@ from outbox.store.events import EventQueries
 from tests.consumer.dashboard.searching import consume, dashboard, outcomes
 from tests.consumer.dashboard.searching import harness as harness
 from tests.support.browser import PHONE, open_page, serve
-from tests.support.browser import browser as browser
 
-pytestmark = pytest.mark.long
+pytestmark = [pytest.mark.long, pytest.mark.usefixtures("lasting_caches")]
 
 END = "This outbox has no"
 
@@ -143,7 +142,7 @@ def test_history_and_last_hour_are_reached_by_clicking(browser, harness):
     consume(harness, "wallet", order=Order.LATEST)
     with (
         serve(harness.database_url, harness.redis_url, harness.prefix) as base_url,
-        open_page(browser, base_url, viewport=PHONE) as page,
+        open_page(browser, base_url, "/dead/", viewport=PHONE) as page,
     ):
         for path in ("/dead/mailer/", "/dead/mailer/1", "/consumers/wallet/"):
             page.goto(base_url + path)

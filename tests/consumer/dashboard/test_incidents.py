@@ -12,7 +12,6 @@ from consumer.worker import Worker
 from outbox import Event, record
 from outbox.relay import Relay
 from outbox.settings import RelaySettings
-from tests.support.browser import browser as browser
 from tests.support.browser import open_page, serve
 from tests.support.waiting import eventually
 
@@ -45,7 +44,7 @@ class Shop:
                 raise self.bugs[item](f"cannot ship {item} to {event.key}")
             connection.execute("INSERT INTO shipped (key, item) VALUES (%s, %s)", (event.key, item))
 
-        self.run(Worker(shipping, ConsumerSettings(**self.servers, block_seconds=0.1, check_seconds=0.1)))
+        self.run(Worker(shipping, ConsumerSettings(**self.servers, block_seconds=0.5, check_seconds=0.5)))
 
     def order(self, *orders):
         with self.db.transaction():

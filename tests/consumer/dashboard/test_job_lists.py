@@ -20,7 +20,6 @@ from consumer.worker import Worker
 from outbox import Job, jobs, record
 from outbox.transport.queue.bulk import BulkJobs
 from tests.support.browser import PHONE, open_page, serve
-from tests.support.browser import browser as browser
 from tests.support.dashboard import client, csrf_field, log_in
 from tests.support.waiting import eventually
 
@@ -101,8 +100,7 @@ def form(page):
 @pytest.mark.xdist_group("browser")
 def test_backlog_is_drained_by_cancelling_one_task(browser, mailer):
     mailer.enqueue(*(["send_survey"] * 19 + ["send_receipt"]) * 100)
-    with serve(*mailer.servers, mailer.prefix) as url, open_page(browser, url, viewport=PHONE) as page:
-        page.goto(f"{url}/jobs/")
+    with serve(*mailer.servers, mailer.prefix) as url, open_page(browser, url, "/jobs/", viewport=PHONE) as page:
         page.get_by_role("link", name="2,000 ready in mail").click()
         page.get_by_role("heading", name="mail").wait_for()
         assert page.evaluate("document.documentElement.scrollWidth") <= PHONE["width"]

@@ -61,7 +61,7 @@ def test_invalid_answer_is_denied(settings: DashboardSettings, access: Any, capl
 
 
 @pytest.mark.long
-@pytest.mark.usefixtures("dead_letters")
+@pytest.mark.usefixtures("dead_letters", "lasting_caches")
 @pytest.mark.parametrize("access", ["read", "write"])
 def test_links_stay_under_the_prefix(settings: DashboardSettings, access: str) -> None:
     browser, queue, seen, forms = mounted(settings, access), ["/admin/ops/"], set(), 0

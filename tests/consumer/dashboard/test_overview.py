@@ -26,7 +26,6 @@ from outbox.doctor import Finding, error, warning
 from outbox.store.status import DelayedCount
 from outbox.transport.reports import LOST, LOST_APPLIED, ConsumerStatus, FailureSummary
 from tests.consumer.dashboard.example import group
-from tests.support.browser import browser as browser
 from tests.support.browser import open_page, serve
 from tests.support.dashboard import client, empty_trace, events_by_key, log_in
 from tests.support.forms import confirm

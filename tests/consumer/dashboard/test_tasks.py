@@ -17,7 +17,6 @@ from outbox import Job, jobs
 from outbox.settings import DashboardSettings
 from tests.consumer.dashboard.test_job_lists import MARKUP, link, listed
 from tests.consumer.dashboard.test_job_lists import mailer as mailer
-from tests.support.browser import browser as browser
 from tests.support.browser import open_page, serve
 from tests.support.waiting import eventually
 
@@ -88,11 +87,8 @@ def test_other_payloads_are_shown_as_stored(mailer):
 def test_queue_page_refreshes_until_a_job_is_selected_or_the_queue_is_large(browser, mailer, monkeypatch):
     monkeypatch.setattr(job_pages, "_LIVE_JOBS", 2)
     mailer.enqueue("a")
-    with serve(*mailer.servers, mailer.prefix) as url, open_page(browser, url) as page:
-        page.clock.install(time=0)
-        page.clock.pause_at(3600)
-        page.add_init_script("AbortSignal.timeout = () => undefined")  # the clock advances faster than replies come
-        page.goto(f"{url}/jobs/mail/")
+    with serve(*mailer.servers, mailer.prefix) as url, open_page(browser, url, "/jobs/mail/", stop_clock=True) as page:
+        page.evaluate("() => { AbortSignal.timeout = () => undefined }")  # the clock advances faster than replies come
         requests = []
         page.on("request", lambda request: requests.append(request.url))
         mailer.enqueue("a")

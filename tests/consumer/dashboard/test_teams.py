@@ -22,8 +22,8 @@ from tests.consumer.dashboard.services import (
     STORE_ERROR,
     Service,
 )
-from tests.support.browser import browser as browser
 from tests.support.browser import open_page
+from tests.support.dashboard import stop_cache_clock
 from tests.support.waiting import eventually
 
 pytestmark = [pytest.mark.long, pytest.mark.xdist_group("browser")]
@@ -120,7 +120,7 @@ def test_each_team_explains_an_incident_from_its_own_dashboard(browser, postgres
         shop.execute(f"INSERT INTO products VALUES ('tea', 300, '{PRODUCT_PAYLOAD}')")  # noqa: S608 - constant
         shop.execute("UPDATE products SET cents = 1200")
         at_shop, at_store, at_billing = (
-            Dashboard(stack.enter_context(open_page(browser, team.dashboard_url)), team.dashboard_url)
+            Dashboard(stack.enter_context(open_page(browser, team.dashboard_url, stop_clock=True)), team.dashboard_url)
             for team in (shop, store, billing)
         )
 
@@ -152,9 +152,10 @@ def test_each_team_explains_an_incident_from_its_own_dashboard(browser, postgres
         # A team sees its own errors, the payloads that it has recorded, and those of its own dead letters.
         event_ids = [each for team in (shop, billing) for each in team.execute("SELECT event_id FROM outbox")]
         queries = [*event_ids, *orders, "tea"]
-        assert at_shop.private_texts(queries) == {ORDER_PAYLOAD, PRODUCT_PAYLOAD}
-        assert at_store.private_texts(queries) == {STORE_ERROR, PRODUCT_PAYLOAD}
-        assert at_billing.private_texts(queries) == {BILLING_ERROR, INVOICE_PAYLOAD, ORDER_PAYLOAD}
+        with stop_cache_clock():
+            assert at_shop.private_texts(queries) == {ORDER_PAYLOAD, PRODUCT_PAYLOAD}
+            assert at_store.private_texts(queries) == {STORE_ERROR, PRODUCT_PAYLOAD}
+            assert at_billing.private_texts(queries) == {BILLING_ERROR, INVOICE_PAYLOAD, ORDER_PAYLOAD}
         reports = repr(shared_redis.hgetall(REPORTS_KEY))
         assert ("ConnectionError" in reports, [text for text in PRIVATE_TEXTS if text in reports]) == (True, [])
 
