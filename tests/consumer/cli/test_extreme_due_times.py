@@ -9,7 +9,7 @@ import pytest
 from consumer.cli import app as consumer_app
 from outbox.cli import app as outbox_app
 from tests.consumer.handlers.test_unique_tasks import RecordingTask
-from tests.support.dashboard import client, log_in
+from tests.support.dashboard import client, log_in, stop_cache_clock
 from tests.support.job_commands import JobCommands
 from tests.support.time_zones import process_time_zone  # noqa: F401 - a fixture
 from tests.support.waiting import eventually
@@ -43,13 +43,15 @@ def show_everywhere(site, job_id):
             assert result.exit_code == 0, (command, result.output, result.exception)
             shown[command + option] = result.output
     browser = log_in(client(**site.jobs.addresses, sources=None))
-    for path in "/", "/jobs/mail/?status=delayed", f"/jobs/mail/{job_id}", f"/event?id={job_id}":
-        page = browser.get(path)
-        assert page.status_code == 200, path
-        shown[path] = page.text
+    with stop_cache_clock():
+        for path in "/", "/jobs/mail/?status=delayed", f"/jobs/mail/{job_id}", f"/event?id={job_id}":
+            page = browser.get(path)
+            assert page.status_code == 200, path
+            shown[path] = page.text
     return shown
 
 
+@pytest.mark.parametrize("process_time_zone", ["Asia/Kolkata"], indirect=True)  # in New York, it has a local time
 def test_job_that_is_due_at_the_latest_time(site):
     worker = site.jobs.worker(site.app)
     job_id = site.call(1, run_at=LATEST)
