@@ -19,7 +19,7 @@ from outbox.embedded.system import is_port_free, random_free_port
 from pytest_outbox import missing
 from tests.support.waiting import eventually
 
-_START_SECONDS = 300  # only detects a hang: beside the other tests, a start can take two minutes
+_START_SECONDS = 300  # only detects a hang: beside the other tests, a start can take over 90 seconds
 
 
 def program(name: str) -> str:
